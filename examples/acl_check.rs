@@ -1,6 +1,7 @@
-//! Measures one ACL check: `cargo run --release --example acl_check`.
+//! Measures the time of one ACL check: `cargo run --release --example acl_check`.
 //!
-//! Each team has a prefixed ACL, and a literal ACL for each of its nine topics. A wildcard ACL covers all topics.
+//! The test data models up to 10,000 teams with nine topics each. Each team has one prefixed ACL, and one literal ACL
+//! per topic. One more wildcard ACL covers all topics.
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 

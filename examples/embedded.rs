@@ -1,4 +1,4 @@
-//! Measures a node inside of this process: how long a record takes to be acknowledged, and how many records one thread publishes.
+//! Benchmarks an embedded node: the acknowledgement latency, and the records per second that one thread can publish.
 //!
 //! ```sh
 //! cargo run --release --example embedded -- [DATA_DIR]

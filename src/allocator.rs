@@ -4,7 +4,7 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 
-/// Size in bytes of the largest block that is wiped. Keys and cipher states are smaller than this.
+/// Size in bytes of the largest allocation that is zeroed when freed. Keys and cipher states are smaller.
 const WIPED_BYTES_MAX: usize = 2048;
 
 /// Wraps an allocator, and zeroes each block of up to 2 KiB before it is freed.

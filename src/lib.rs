@@ -33,7 +33,7 @@
 //! | [`control`] | the state machine of the control core: proposals, elections, forming a cluster |
 //! | [`groups`] | the coordinator of consumer groups |
 //! | [`kafka`] | the Kafka protocol |
-//! | [`shards`] | partitions, their logs and replication, and what runs on their cores |
+//! | [`shards`] | partitions, their logs and replication, and the per-core code that serves them |
 //! | [`raft`], [`store`], [`runtime`] | drivers: metadata log, databases, threads, HTTP |
 //! | [`cli`] | the commands of the `highwater` program |
 //!
@@ -42,14 +42,17 @@
 //!
 //! | feature | adds |
 //! |---|---|
-//! | `node`, or `kafka` | [`api`], with `raft` and `swim`. The API uses the Kafka protocol to reach other nodes |
+//! | `node` | [`api`], which reaches other nodes over the Kafka protocol; enables `raft` and `swim` |
+//! | `kafka` | an alias for `node` |
 //! | `metrics` | [`Engine::metrics`], and `/metrics`, health and administration over HTTP |
 //! | `compression` | decompression of records, for compaction and for consumers; needs a C compiler |
-//! | `tls` | encryption between nodes, TLS listeners and OAUTHBEARER; needs a C compiler. Use [`Wiping`] with it |
+//! | `tls` | encryption between nodes, TLS listeners and OAUTHBEARER; needs a C compiler |
 //! | `quic` | `cluster.transport: quic` |
 //! | `cli` | [`cli`] and the `highwater` program |
 //! | `full`, the default | all of the above |
 //! | `glommio` | `cores.runtime: glommio`, and `Config::hosted` for executors of your own; needs git and a C compiler |
+//!
+//! With `tls`, make [`Wiping`] your global allocator. It erases the keys that TLS libraries leave in freed memory.
 
 mod allocator;
 #[cfg(feature = "node")]

@@ -16,9 +16,9 @@ use highwater::runtime::boot::Addresses;
 use highwater::runtime::signals::StopSignals;
 use serde_json::json;
 
-/// The global allocator. A shard takes 50% more time with glibc's allocator than with mimalloc. The cause is request
-/// pipelining: a shard allocates the response buffers for a whole batch of requests before it frees any. That many
-/// buffers do not fit in glibc's per-thread cache.
+/// The global allocator. With glibc's allocator instead of mimalloc, a shard takes 50% longer to serve pipelined
+/// requests. The shard allocates the response buffers for a whole batch of requests before freeing any. The per-thread
+/// cache of glibc is too small for such a batch.
 #[cfg(feature = "mimalloc")]
 #[global_allocator]
 static ALLOCATOR: Wiping<mimalloc::MiMalloc> = Wiping(mimalloc::MiMalloc);

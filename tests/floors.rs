@@ -1,10 +1,11 @@
 //! The table of allowed imports, and the tests that enforce it.
 //!
-//! Every module is on a floor, and may import only modules of lower floors and of its own folder. Pure modules use no
-//! socket, file, thread or clock. Only the driver files in [`UNSAFE_FILES`] may contain `unsafe`.
+//! The top-level modules are arranged in layers, called floors. A module may import only its own submodules and the
+//! modules of lower layers. Modules marked as pure use no socket, file, thread or clock. Only the driver files in
+//! [`UNSAFE_FILES`] may contain `unsafe`.
 //!
-//! The scanner reads the sources as text. It finds paths in `use` declarations and everywhere else in the code, but
-//! not in comments and strings.
+//! The scanner reads the sources as text. It finds paths in `use` declarations and everywhere else in the code, but not
+//! in comments and strings.
 
 #![expect(clippy::unwrap_used, reason = "a test: a failed call is a failed test")]
 
@@ -12,22 +13,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// One package: the folder of its sources, and its modules from the lowest floor up.
+/// The import rules of one package: its source folder, and the layer of each of its modules.
 struct Package {
     sources: &'static str,
-    /// Each module with its floor. `lib.rs` and `main.rs` tie modules together and are on no floor.
+    /// The top-level modules, each with its layer. `lib.rs` and `main.rs` only tie modules together and belong to no
+    /// layer.
     modules: &'static [(&'static str, Floor)],
-    /// The modules that are crates of their own, each with the name by which others import it.
+    /// Source folders that are compiled as separate crates, as `(folder, crate name)`.
     crates: &'static [(&'static str, &'static str)],
-    /// Exceptions that allow imports within a floor. In each pair, the module may import the path and everything below
-    /// it.
+    /// Exceptions to the ban on imports within an architectural layer, as `(importing module, allowed path prefix)`.
     siblings: &'static [(&'static str, &'static [&'static str])],
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Floor {
-    /// A pure module on the floor with this number. Modules on floor 0 are the common vocabulary,
-    /// and may import each other.
+    /// A module that uses no socket, file, thread or clock. The number is its layer: the module may import only lower
+    /// layers. As an exception, the modules of layer 0 define shared types and may import each other.
     Pure(u8),
     /// A module that uses sockets, files, threads or clocks. It may import every other module of its package.
     Driver,
@@ -99,8 +100,8 @@ const PACKAGES: [Package; 2] = [
     },
 ];
 
-/// Paths of other crates and of the standard library that pure modules may not
-/// name. Addresses are data, so `std::net::SocketAddr` is allowed.
+/// The crates, modules and types that pure modules (those without I/O) must not use. Each entry is a Rust path, split
+/// into segments. `std::net::SocketAddr` is allowed, because an address is only data.
 const IMPURE: [&[&str]; 19] = [
     &["tokio"],
     &["redb"],
@@ -245,8 +246,12 @@ fn is_name(token: &str) -> bool {
     token.starts_with(|c: char| c.is_alphabetic() || c == '_')
 }
 
-/// Returns all paths in the source: each path of a `use` declaration, with groups expanded, and all other paths of two
-/// or more segments. Each pair begins with the inline modules (`mod tests { … }`) around the path.
+/// Returns the Rust paths that a source file mentions, as pairs `(enclosing modules, path)`. The enclosing modules are
+/// the inline modules, such as `mod tests { … }`, around the path.
+///
+/// The result covers:
+/// - each path of a `use` declaration, with groups expanded
+/// - every other path of two or more segments
 fn paths(tokens: &[String]) -> Vec<(Segments, Segments)> {
     let mut found = Vec::new();
     // One entry for each open brace: the name of the inline module that begins with it, if one does.
@@ -336,9 +341,8 @@ fn module_of(file: &Path) -> Segments {
     path
 }
 
-/// Resolves `crate` and `super` at the start of a path, and the names of the package's own crates. The flag is true if
-/// the result is a module of this package, and false if it begins with the name of another crate. Returns `None` for a
-/// path that begins with `self`.
+/// Makes an import path absolute. Returns `(is inside this package, absolute path)`, or `None` if the path begins with
+/// `self`.
 fn resolve(package: &Package, module: &[String], path: &[String]) -> Option<(bool, Segments)> {
     let ups = path.iter().take_while(|segment| *segment == "super").count();
     if let Some((folder, _)) = package.crates.iter().find(|(_, name)| *name == path[0]) {

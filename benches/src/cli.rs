@@ -20,34 +20,34 @@ pub struct Cli {
     /// Connect with TLS, and trust the CAs in this PEM file (not for `groups` and `floor`)
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// A name in the brokers' certificates [default: each broker's IP address]
+    /// Host name to verify the brokers' certificates against [default: each broker's IP address]
     #[arg(long, global = true, value_name = "NAME", requires = "tls_ca")]
     pub tls_name: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Produce; latency from due time to acknowledgement
+    /// Measure produce throughput, and the latency from scheduled send time to acknowledgement
     Produce(ProduceArgs),
-    /// Produce and consume; latency from due time to the record's arrival at the consumer
+    /// Measure end-to-end latency, from a record's scheduled send time to its arrival at a consumer
     #[command(visible_alias = "end-to-end")]
     E2e(ProduceArgs),
-    /// Consume what a topic holds; latency of each fetch that brought records
+    /// Measure consume throughput, and the latency of non-empty fetches
     Consume(ConsumeArgs),
-    /// Change settings of topics, as fast as the cluster agrees on them; or put values into an etcd
+    /// Measure how fast the cluster commits topic config changes, or how fast etcd commits puts
     Metadata(MetadataArgs),
-    /// Consumer groups: commits of offsets by many members, what idle members cost, how a coordinator is replaced
+    /// Measure offset commits, heartbeats or coordinator failover in consumer groups
     Groups(GroupsArgs),
     /// Open connections one after the other, each with one request
     Connect(ConnectArgs),
-    /// What TLS adds to one record in flight: a TLS and a plain connection to one broker take turns
+    /// Measure the latency that TLS adds, by alternating requests between a TLS and a plain connection
     TlsCost(TlsCostArgs),
     /// What the machine itself can do: disk, TCP, a bare echo server
     #[command(subcommand)]
     Floor(Floor),
     /// Draw one page from the summary.json files of several runs
     Compare(CompareArgs),
-    /// The other process of a floor measurement
+    /// Run the server process for a `floor` network benchmark (internal)
     #[command(subcommand, hide = true)]
     Peer(Peer),
 }
@@ -63,7 +63,7 @@ pub struct ConnectArgs {
     /// Connections per second [default: as many as possible]
     #[arg(long)]
     pub rate: Option<std::num::NonZeroU32>,
-    /// Keep all connections open until this long after the last one
+    /// Time to keep all connections open after the last connection is established
     #[arg(long, value_parser = parse_duration)]
     pub hold: Option<Duration>,
 }
@@ -104,7 +104,7 @@ pub struct TargetArgs {
 
 #[derive(Clone, Debug, Args)]
 pub struct RunArgs {
-    /// Connections, each to the leader of its partition
+    /// Number of connections to the partition leaders (`e2e` adds one consumer connection per leader)
     #[arg(long, short = 'c', default_value_t = 1)]
     pub connections: usize,
     /// Client threads that serve the connections
@@ -116,16 +116,16 @@ pub struct RunArgs {
     /// Stop after this many records in the measured window
     #[arg(long, short = 'n', value_parser = parse_count)]
     pub records: Option<f64>,
-    /// Load before the measured window
+    /// Duration of the warm-up before measuring starts
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     pub warmup: Duration,
     /// How long a request may take, retries included
     #[arg(long, default_value = "30s", value_parser = parse_duration)]
     pub timeout: Duration,
-    /// How long outstanding answers are waited for after the window
+    /// Maximum time to wait for outstanding responses after measuring ends
     #[arg(long, default_value = "5s", value_parser = parse_duration)]
     pub drain: Duration,
-    /// Process to account CPU to: the broker's, on this machine
+    /// Process id of a local broker whose CPU usage to report
     #[arg(long, value_name = "PID")]
     pub server_pid: Option<u32>,
     /// With --server-pid: how long to watch the idle broker before the load
@@ -141,7 +141,7 @@ pub struct OutputArgs {
     /// Write no files
     #[arg(long)]
     pub no_files: bool,
-    /// Name of this run, in its page and in comparisons
+    /// Name of this run in report.html and in comparisons
     #[arg(long)]
     pub label: Option<String>,
     /// Print the summary as JSON on standard output, everything else on standard error
@@ -205,16 +205,16 @@ pub struct ProduceArgs {
     /// Produce with sequence numbers, each connection as a producer of its own
     #[arg(long)]
     pub idempotent: bool,
-    /// End to end: bytes that the consumer asks for at once
+    /// Maximum size of a fetch in bytes (`e2e` command only)
     #[arg(long, default_value = "4MiB", value_parser = parse_size)]
     pub fetch_size: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum From {
-    /// Everything that is there now
+    /// Start at the oldest record in each partition
     Earliest,
-    /// Only what comes from now on
+    /// Start at the end of each partition, and read only new records
     Latest,
 }
 
@@ -226,19 +226,19 @@ pub struct ConsumeArgs {
     pub run: RunArgs,
     #[command(flatten)]
     pub output: OutputArgs,
-    /// Where to begin; `earliest` ends at the end that the log had at the start, unless --follow
+    /// Where to start reading. Without --follow, `earliest` reads only the records that already exist
     #[arg(long, default_value = "earliest", value_enum)]
     pub from: From,
-    /// Go on at the end of the log and wait for more
+    /// Keep waiting for new records after reaching the end of the log
     #[arg(long)]
     pub follow: bool,
     /// Bytes asked for at once, per partition and in all
     #[arg(long, default_value = "4MiB", value_parser = parse_size)]
     pub fetch_size: usize,
-    /// The broker answers when it has this many bytes
+    /// Minimum number of bytes that the broker collects before it answers a fetch
     #[arg(long, default_value = "1", value_parser = parse_size)]
     pub min_bytes: usize,
-    /// Or after this time
+    /// Maximum time that the broker delays a fetch response to reach --min-bytes
     #[arg(long, default_value = "500ms", value_parser = parse_duration)]
     pub max_wait: Duration,
 }
@@ -248,7 +248,7 @@ pub struct MetadataArgs {
     /// Brokers, HOST:PORT, comma-separated; connections go to each in turn
     #[arg(long, short = 'b', default_value = "127.0.0.1:9092", value_delimiter = ',')]
     pub brokers: Vec<String>,
-    /// Servers of an etcd, HOST:PORT, comma-separated: puts of 200 B over gRPC instead
+    /// Benchmark these etcd servers instead of brokers, with 200 B puts over gRPC (HOST:PORT, comma-separated)
     #[arg(long, value_delimiter = ',', conflicts_with = "brokers")]
     pub etcd: Vec<String>,
     /// Connections, each with a topic of its own
@@ -259,7 +259,7 @@ pub struct MetadataArgs {
     pub in_flight: usize,
     #[arg(long, short = 'd', default_value = "10s", value_parser = parse_duration)]
     pub duration: Duration,
-    /// Load before the measured window
+    /// Duration of the warm-up before measuring starts
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     pub warmup: Duration,
     #[arg(long)]
@@ -274,13 +274,13 @@ pub struct GroupsArgs {
     /// Topic that the groups read; created when missing
     #[arg(long, short = 't', default_value = "bench-groups")]
     pub topic: String,
-    /// Partitions of the topic, of which each member gets one [default: as many as a group has members]
+    /// Number of partitions to use; each member is assigned one [default: as many as a group has members]
     #[arg(long, short = 'p')]
     pub partitions: Option<i32>,
     /// Replication factor of a new topic (-1: the broker's default)
     #[arg(long, default_value_t = -1, allow_negative_numbers = true)]
     pub replication: i16,
-    /// Members of all groups together
+    /// Total number of members across all groups
     #[arg(long, short = 'm', default_value_t = 1000)]
     pub members: usize,
     #[arg(long, short = 'g', default_value_t = 1)]
@@ -288,24 +288,24 @@ pub struct GroupsArgs {
     /// Open loop: commits per second over all members (50000, 50k)
     #[arg(long, short = 'r', value_parser = parse_count, conflicts_with = "idle")]
     pub rate: Option<f64>,
-    /// Commit nothing: measure the heartbeats. Members that are alone in their groups share connections
+    /// Measure heartbeats instead of offset commits. In this mode, single-member groups may share connections
     #[arg(long)]
     pub idle: bool,
     /// Time between two heartbeats of a member
     #[arg(long, default_value = "3s", value_parser = parse_duration)]
     pub heartbeat: Duration,
-    /// Go on when the coordinator's connections break, and report how long that takes
+    /// Keep running if the coordinator fails, and report how long the members were without a coordinator
     #[arg(long)]
     pub failover: bool,
-    /// Client threads that serve the members
+    /// Number of threads that run the group members
     #[arg(long, default_value_t = 1)]
     pub threads: usize,
     #[arg(long, short = 'd', default_value = "10s", value_parser = parse_duration)]
     pub duration: Duration,
-    /// Load before the measured window
+    /// Duration of the warm-up before measuring starts
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     pub warmup: Duration,
-    /// Process to account CPU to: the broker's, on this machine; it is watched for 2 s before the members join, too
+    /// Process id of a local broker whose CPU usage to report. A 2 s baseline is taken before the members join
     #[arg(long, value_name = "PID")]
     pub server_pid: Option<u32>,
     #[command(flatten)]
@@ -323,7 +323,7 @@ pub struct CompareArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum Floor {
-    /// Write and fdatasync into a pre-written file, with O_DIRECT and through the page cache
+    /// Measure write + fdatasync on a pre-written file: first with O_DIRECT, then with buffered I/O
     Disk {
         /// Folder on the disk to measure
         #[arg(long)]
@@ -342,7 +342,7 @@ pub enum Floor {
     Tcp {
         #[arg(long, default_value = "1KiB", value_parser = parse_size)]
         size: usize,
-        /// Bytes of the answer [default: --size]
+        /// Size of each reply in bytes [default: --size]
         #[arg(long, value_parser = parse_size)]
         reply_size: Option<usize>,
         #[arg(long, short = 'd', default_value = "3s", value_parser = parse_duration)]
@@ -360,14 +360,14 @@ pub enum Floor {
         #[arg(long)]
         json: bool,
     },
-    /// A tokio echo server under this client's load shapes, with the server's CPU per message
+    /// Measure the throughput, latency and CPU time per message of a tokio echo server
     Echo {
         #[arg(long, value_enum, default_values = ["ping-pong", "pipelined", "pipelined-1k", "conns64"], value_delimiter = ',')]
         shape: Vec<EchoShape>,
-        /// Messages in flight in the pipelined shapes
+        /// Number of messages in flight with `--shape pipelined` or `--shape pipelined-1k`
         #[arg(long, default_value_t = 256)]
         window: usize,
-        /// Bytes of each message, instead of the shape's own
+        /// Message size in bytes; overrides the size that --shape implies
         #[arg(long, value_parser = parse_size)]
         size: Option<usize>,
         #[arg(long, short = 'd', default_value = "3s", value_parser = parse_duration)]
@@ -381,9 +381,9 @@ pub enum Floor {
 pub enum EchoShape {
     /// One connection, one message of 100 B in flight
     PingPong,
-    /// One connection, --window messages of 100 B in flight
+    /// Pipeline 100 B messages on one connection; --window sets how many are in flight
     Pipelined,
-    /// One connection, --window messages of 1 KiB in flight
+    /// Pipeline 1 KiB messages on one connection; --window sets how many are in flight
     #[value(name = "pipelined-1k")]
     Pipelined1k,
     /// 64 connections, each with one message of 100 B in flight

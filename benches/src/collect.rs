@@ -1,5 +1,7 @@
-//! The collector: adds up the intervals of all workers for each second, prints progress, samples CPU time at the start
-//! and the end of the measured window, and tells consumers when the producers have finished.
+//! Merges the per-second statistics of all worker threads, and prints progress.
+//!
+//! The collector also samples CPU time before and after the measurement, and tells consumers when the producers have
+//! finished.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -31,8 +33,8 @@ struct Sample {
 }
 
 impl CpuProbe {
-    /// Creates the probe. If `server` is given, this first measures the CPU time of the idle
-    /// server for the duration `idle`.
+    /// Creates the probe. If `server` holds a process id, this call blocks for the duration `idle` to measure that
+    /// process's baseline CPU usage.
     pub fn new(server: Option<u32>, idle: Duration) -> Result<CpuProbe> {
         let mut idle_cores = None;
         if let Some(pid) = server {
@@ -86,13 +88,15 @@ pub struct Second {
 }
 
 impl Second {
-    /// Returns the interval of the role whose latency the run measures: arrivals if there are any, or else answers.
+    /// Returns the statistics that hold the run's main latency. These are the consumers' statistics in an end-to-end
+    /// run, and the request statistics otherwise.
     pub fn headline(&self) -> Option<&Interval> {
         self.arrivals.as_ref().or(self.answers.as_ref())
     }
 }
 
-/// The results of one second as plain numbers, for the page and the summary.
+/// The throughput, latency and error figures for a one-second period of the run. The summary and the HTML report use
+/// these figures.
 #[derive(Clone, Copy, Debug)]
 pub struct Point {
     pub at: f64,
@@ -108,13 +112,16 @@ pub struct Point {
 /// Everything that the workers reported.
 pub struct Outcome {
     pub window_ns: u64,
-    /// Counts of the requests that were answered in the measured window, and latencies of those that were due in it.
+    /// The request statistics of the measured window, which is the part of the run between warm-up and shutdown.
+    /// - The counts cover the requests that were answered during the window.
+    /// - The latencies cover the requests that were scheduled to be sent during the window, even if answered later.
     pub answers: Interval,
     pub arrivals: Option<Interval>,
     pub points: Vec<Point>,
     /// Number of records that were acknowledged or, with acks=0, taken by the kernel, in all phases.
     pub acked: u64,
-    /// End-to-end runs: number of this run's records that the consumers received, in all phases.
+    /// Number of this run's records that the consumers received, including those of the warm-up. `None` unless the run
+    /// measures end-to-end latency.
     pub received: Option<u64>,
     /// Errors, retries and losses in all phases.
     pub troubles: Troubles,
@@ -123,8 +130,8 @@ pub struct Outcome {
     pub failure: Option<String>,
 }
 
-/// Adds up the intervals of one role: counts of the measured window, and latencies of the
-/// measured window and the drain.
+/// The statistics of a whole run, without the warm-up. Responses that arrive after measuring ends count toward latency,
+/// but not toward throughput.
 struct Total {
     interval: Interval,
 }
@@ -147,11 +154,12 @@ impl Total {
     }
 }
 
-/// Adds up the workers' intervals for each second of the run, and holds each sum until all workers have reported it.
+/// Merges the per-second statistics of all worker threads. The result for a given second is held back until every
+/// worker has reported that second.
 struct Desk {
-    /// The incomplete seconds, keyed by their start in nanoseconds.
+    /// The one-second buckets that still wait for a worker's report. The key is the bucket's start time in nanoseconds.
     open: BTreeMap<u64, Second>,
-    /// For each worker, the time in nanoseconds until which it has reported everything.
+    /// End time of each worker's latest report, in nanoseconds since the run's start.
     reported_until: Vec<u64>,
     start_ns: u64,
 }

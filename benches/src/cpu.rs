@@ -1,4 +1,4 @@
-//! Reads the CPU time of a process from the kernel, and facts about the host.
+//! Reads host information and per-process CPU time from the kernel.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,5 +1,5 @@
-//! `highwater-bench` generates load for any broker that speaks the Kafka protocol. It also measures what the disk and
-//! the loopback network of the machine can do without a broker: the floors.
+//! `highwater-bench` generates load for any broker that speaks the Kafka protocol. For comparison, its `floor` command
+//! measures the machine's disk and loopback network without a broker.
 //!
 //! ```text
 //! # Latency of one durable record at a time.  Closed loop: one connection, one request in flight.

@@ -26,11 +26,11 @@ use crate::socket::Socket;
 
 const INBOX_BYTES: usize = 64 << 10;
 const FETCH_MAX_WAIT_MS: i32 = 500;
-/// How long to wait after a run until the log includes all acknowledged records. Brokers report the high watermark as
-/// the log's end, and with acks=1 it passes an acknowledged record only a moment later.
+/// Maximum time to wait after a run for the log end offsets to cover all acknowledged records. Brokers report the high
+/// watermark as the end offset. With acks=1, the high watermark can lag behind the acknowledgements.
 const GROWTH_PATIENCE: Duration = Duration::from_secs(3);
-/// With `--spin`, the worker stops sleeping this many nanoseconds before a request is due and polls instead, because a
-/// wake-up can be this late.
+/// Length of the busy-poll before each scheduled send with `--spin`, in nanoseconds. A sleeping thread can wake up this
+/// late.
 const SPIN_NS: u64 = 100_000;
 const CONNECTIONS_MAX: usize = 20_000;
 const IN_FLIGHT_MAX: usize = 1 << 20;
@@ -42,9 +42,10 @@ pub struct Share {
     pub partitions: Vec<i32>,
 }
 
-/// Distributes partitions over connections, so that all partitions of a connection have the same leader. If there are
-/// at least as many connections as leaders, every partition gets a connection. Returns the share of each connection,
-/// and the partitions that got none.
+/// Assigns partitions to connections, so that each connection talks to a single leader.
+///
+/// Returns each connection's partitions, and the unassigned partitions. Partitions stay unassigned only if there are
+/// fewer connections than leaders.
 pub fn deal(leaders: &BTreeMap<i32, SocketAddr>, connections: usize) -> (Vec<Share>, Vec<i32>) {
     let mut by_leader: BTreeMap<SocketAddr, Vec<i32>> = BTreeMap::new();
     for (partition, leader) in leaders {
@@ -132,7 +133,7 @@ fn check_run(run: &RunArgs) -> Result<()> {
     Ok(())
 }
 
-/// Starts the worker threads. Each one serves a group of connections ([`Lane`]).
+/// The worker threads of a run. Each thread drives a subset of the connections, with one [`Lane`] per connection.
 struct Crew<'a> {
     plan: &'a Plan,
     notes: &'a Sender<Note>,
@@ -325,8 +326,8 @@ fn wire_bytes(bytes: usize) -> i32 {
     i32::try_from(bytes).unwrap_or(i32::MAX)
 }
 
-/// Waits until the log has grown by the number of acknowledged records, for at most [`GROWTH_PATIENCE`]. Returns the
-/// growth and that number, or `None` if the broker does not answer.
+/// Waits up to [`GROWTH_PATIENCE`] for all acknowledged records to appear in the log. Returns the number of records
+/// appended and the number acknowledged, or `None` if the broker does not answer.
 fn watch_growth(
     directory: &Directory,
     leaders: &BTreeMap<i32, SocketAddr>,

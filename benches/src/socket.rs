@@ -35,9 +35,10 @@ pub fn use_tls(ca_file: &Path, name: Option<String>) -> Result<()> {
     Ok(())
 }
 
-/// A TCP socket with optional TLS, blocking or non-blocking. It behaves like plain TCP in both cases: a short read
-/// means that the socket is empty, and a write succeeds once the kernel has the bytes. After `WouldBlock`, the next
-/// write must begin with the same bytes.
+/// A blocking or non-blocking TCP socket with optional TLS. These rules hold with and without TLS:
+/// - A short read means that no more data is available.
+/// - A write succeeds only once the kernel has the bytes.
+/// - After `WouldBlock`, the next write must begin with the same bytes.
 pub struct Socket {
     pub tcp: TcpStream,
     tls: Option<Box<Tls>>,
@@ -48,7 +49,8 @@ struct Tls {
     received: Vec<u8>,
     /// The part of `received` that is not decrypted yet.
     unread: Range<usize>,
-    /// The number of bytes that are encrypted, but not reported as written.
+    /// Number of plaintext bytes that are already encrypted, but not yet fully sent. The next successful `write`
+    /// returns this count.
     writing: usize,
 }
 
@@ -70,7 +72,8 @@ impl Socket {
         })
     }
 
-    /// Encrypts `parts` in advance, without sending them. The next write must begin with the same bytes.
+    /// Encrypts `parts` ahead of time, without sending anything. The caller must pass the same plaintext to the next
+    /// write, which then sends the prepared ciphertext. Does nothing without TLS.
     pub fn encrypt(&mut self, parts: &[IoSlice<'_>]) -> io::Result<()> {
         if let Some(tls) = self.tls.as_mut().filter(|tls| tls.writing == 0) {
             tls.writing = tls.session.writer().write_vectored(parts)?;

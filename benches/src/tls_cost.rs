@@ -1,10 +1,12 @@
-//! `tls-cost`: measures what TLS adds to the latency of one record in flight.
+//! The `tls-cost` command measures the latency that TLS adds, with one record in flight.
 //!
-//! On a shared machine, latency varies within a second by more than TLS adds, so separate runs cannot show the cost. A
-//! TLS connection and a plain connection therefore take short turns, under the same conditions.
+//! On a shared machine, the TLS overhead is smaller than the latency noise, so separate runs cannot show the overhead.
+//! The command therefore alternates quickly between a TLS connection and a plain connection.
 //!
-//! The output has two rows per connection. The first is the latency that a producer sees. The second, "on the wire",
-//! leaves out the client's own encryption: it runs from sending the encrypted request until the answer's first byte.
+//! The output has two rows per connection:
+//! - The first row is the latency that a producer sees.
+//! - The second row, "on the wire", excludes the client's own encryption. It measures from sending the encrypted
+//!   request to receiving the answer's first byte.
 
 use std::io::{IoSlice, Read as _, Write as _};
 use std::net::TcpStream;

@@ -1,9 +1,10 @@
-//! Measures an echo of frames on a shard's loop, and the same on tokio (`current_thread`):
-//! the throughput, and the server's CPU time for each message.
+//! Compares two echo servers by throughput and CPU time per message. One runs on a shard's event loop, the other on
+//! tokio (`current_thread`).
 //!
-//! `cargo run --release -p highwater-shards --example echo [seconds per row] [text]`. If `text` is given,
-//! only the kinds of load whose names contain it are measured. The server runs on core 0 and the clients
-//! on the others. The CPU time is what the kernel accounts to the server's thread, system calls included.
+//! `cargo run --release -p highwater-shards --example echo [seconds per row] [text]`
+//!
+//! If `text` is given, only the workloads whose names contain it are run. The server runs on core 0 and the clients on
+//! the other cores. The CPU time is that of the server's thread, system calls included.
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock and starts threads")]
 
@@ -23,8 +24,8 @@ use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
 use highwater_shards::shard::{ClientInput, Input, Machine, Output};
 use no_front::NoFront;
 
-/// Returns the answer that both servers give to a frame. Like
-/// the answer of a real session, it consists of several parts.
+/// Builds the echo response for `frame`: a length prefix and the payload. The response has several buffers, like the
+/// response of a real protocol handler.
 fn answer(frame: Bytes) -> Vec<Bytes> {
     vec![Bytes::copy_from_slice(&(frame.len() as u32).to_be_bytes()), frame]
 }
@@ -56,9 +57,9 @@ impl Machine for Echo {
 
 const CORE: usize = 0;
 
-/// Pins the calling thread, which runs the clients. If `yes` is true, the thread may use every core except the
-/// server's. Otherwise it may use all cores. Pass false before starting a server, because the server counts the cores
-/// that it may use.
+/// Keeps the calling thread off the server's core (`true`), or allows all cores (`false`).
+///
+/// Pass `false` before starting a server, because the server derives its core count from the CPU affinity.
 fn clients_on_other_cores(yes: bool) {
     pin(&(usize::from(yes)..CORES.with(|cores| *cores).max(2)).collect::<Vec<_>>());
 }
@@ -125,7 +126,7 @@ async fn serve(socket: tokio::net::TcpStream) -> std::io::Result<()> {
     }
 }
 
-/// Runs `load` against tokio.
+/// Starts a tokio echo server, calls `load` with the server's address, and then stops the server.
 fn on_tokio(load: impl FnOnce(SocketAddr)) {
     let (address_to, address) = std::sync::mpsc::channel();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -204,7 +205,7 @@ impl Row {
     }
 }
 
-/// Each row shows the best values of this many rounds. In each round, all servers are measured one after the other.
+/// Number of benchmark rounds. A round measures each server once, and the output shows the best values of all rounds.
 const ROUNDS: u32 = 8;
 
 fn load(shape: Shape, address: SocketAddr, time: Duration) -> Row {

@@ -27,8 +27,8 @@ const GROWTH: usize = 4;
 /// Frames of up to this many bytes may share an allocation with adjacent frames.
 const SMALL: usize = 1024;
 
-/// Maximum size in bytes of an allocation shared by small frames, including their length fields. As long as one of the
-/// frames is in use, the whole allocation stays in memory.
+/// Maximum size in bytes of a buffer that several small frames share. The frames' length prefixes count towards this
+/// size. The whole buffer stays in memory as long as any of its frames is in use.
 const RUN: usize = 4096;
 
 /// Detects a client that connected to the wrong port. `announced` holds the four bytes that were read as a frame's
@@ -224,8 +224,10 @@ impl FrameAssembler {
         }
     }
 
-    /// Returns how many bytes of the unfinished frame have not arrived yet. This is 0 if there is
-    /// no such frame, if its length is not known yet, or if the driver has taken out its body.
+    /// Returns the number of bytes that are still needed to complete the current frame. Returns 0 if:
+    /// - no frame is in progress;
+    /// - the frame's length prefix is incomplete; or
+    /// - the I/O driver has borrowed the frame's buffer with `take_body`.
     pub fn missing(&self) -> usize {
         match &self.state {
             State::Body(body) => body.missing(),

@@ -18,19 +18,22 @@ use crate::time::Instant;
 /// Replication throttles, keyed by partition and follower node. They apply to followers outside the ISR.
 pub type Throttles = BTreeMap<(PartitionId, NodeId), Throttle>;
 
-/// The rate limits that apply when a leader's shard sends data to a throttled follower, in bytes per second. One limit
-/// is shared with other followers, and one is the follower's own. If both are set, both apply.
+/// The replication rate limits that apply to a throttled follower, in bytes per second.
+///
+/// One limit is shared by all throttled followers, and the other is per follower node. If both are set, both apply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Throttle {
-    /// The limit on what the leader's shard sends to all throttled followers together.
+    /// Maximum rate at which this shard sends to all throttled followers combined, in bytes per second. `None` means no
+    /// limit.
     pub leader: Option<u64>,
-    /// The limit for this follower's node alone.
+    /// Maximum rate at which this shard sends throttled data to this one follower node, in bytes per second. Traffic to
+    /// other followers does not count.
     pub follower: Option<u64>,
 }
 
 impl Throttle {
-    /// Returns each limit that is set, as `(node, bytes per second)`. `node` is `Some(follower)` for the follower's own
-    /// limit, and `None` for the shared limit.
+    /// Returns each configured limit as `(scope, bytes per second)`. The scope is `None` for the limit that all
+    /// throttled followers share, and `Some(follower)` for the follower's own limit.
     pub(crate) fn limits(self, follower: NodeId) -> impl Iterator<Item = (Option<NodeId>, u64)> {
         self.leader
             .map(|rate| (None, rate))
@@ -134,10 +137,12 @@ pub trait Front: Sized + 'static {
         false
     }
 
-    /// Whether the shard opens an in-process session, through which the embedding program acts as a client.
+    /// Whether the shard opens an in-process client session for the program that embeds the engine.
     ///
-    /// This session has the connection id [`ConnId::INSIDE`] and no socket, so any bytes that it sends are discarded.
-    /// The shard wakes it with an empty frame whenever the metadata changes or the program calls `Gate::knock`.
+    /// The session's connection, [`ConnId::INSIDE`], carries no data: writes to it are discarded. The connection only
+    /// delivers an empty frame to wake the session, in two cases:
+    /// - The metadata has changed.
+    /// - The program has called `Gate::knock` to signal that it has work for the shard.
     fn has_inside(&self) -> bool {
         false
     }
@@ -306,7 +311,7 @@ impl<F: Front> Cx<'_, F> {
 pub enum CloseReason {
     /// The peer closed the connection, or the network broke it.
     Peer,
-    /// There was no traffic during the idle timeout, or the client waited too long for the node to be ready.
+    /// The connection timed out, for example because it had no traffic or the node did not become ready in time.
     Idle,
     /// A frame announced a length that is negative or above the limit.
     FrameTooLarge,

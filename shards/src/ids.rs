@@ -79,7 +79,7 @@ impl ConnId {
     /// The connection id of the in-process session, through which the embedding program acts as a client. The session
     /// has no socket. See [`crate::front::Front::has_inside`].
     pub const INSIDE: Self = Self(u64::MAX - 1);
-    /// The listener index reserved for connections on which another node of the cluster acts as a client. This node's
+    /// The value of `listener()` for connections on which another cluster node sends client requests. This node's
     /// control plane has already authenticated these connections.
     pub const NODES: u8 = u8::MAX - 1;
     /// The bit position of the listener index within a connection id.

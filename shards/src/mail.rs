@@ -51,7 +51,7 @@ pub enum Op {
     ///
     /// All batches are validated before the first is appended. If the journal runs out of room partway, the operation
     /// fails, but the batches already appended stay in the log. A retry may then create duplicates, just as it may
-    /// after a lost response. An idempotent producer is not affected, because it sends only one batch per append.
+    /// after a lost response. An idempotent producer's append holds only one batch, so it cannot fail partway.
     Append {
         /// How far the records must be replicated before the client is answered.
         acks: Acks,
@@ -76,10 +76,11 @@ pub enum Op {
         bytes_max: u32,
         /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
         first_batch_whole: bool,
-        /// Threshold for long polling; 0 disables it. If the read returns fewer bytes than this and nothing more is
-        /// readable, the shard answers the read and also registers a *watch*. The watch fires once, when more records
-        /// are available or this replica stops serving the partition. The session then gets an [`Answer::Readable`]
-        /// with this read's token.
+        /// The reader wants to be notified of new records if the read returns fewer bytes than this. 0 means never.
+        ///
+        /// The read is answered without waiting. If it returned too few bytes and reached the end of the readable
+        /// records, the shard starts a long poll (a *watch*). One [`Answer::Readable`] then follows with the same
+        /// request token, when more records are readable or this replica stops serving the partition.
         watch_below_bytes: u32,
     },
     /// Cancels the long poll (watch) registered by the [`Self::Read`] with the same token. There is no response.
@@ -111,7 +112,8 @@ pub enum Op {
     /// Runs a [`Self::Read`] or [`Self::Locate`] with `read_committed` isolation: the last stable offset takes the
     /// place of the high watermark, and a read also lists the aborted transactions among the returned records.
     Committed(Box<Op>),
-    /// Runs an [`Self::Append`] of a transactional batch once the coordinator has verified the transaction (KIP-890).
+    /// Wraps an [`Self::Append`] of a transactional batch. The shard holds the append back until the coordinator has
+    /// verified the transaction (KIP-890).
     InTransaction(Claim, Box<Op>),
     /// Appends transaction markers or transactional batches that come from the control core, not from a produce
     /// request. The answer is the same as for an [`Self::Append`] with [`Acks::All`]. Duplicate markers are skipped. If
@@ -200,14 +202,17 @@ pub struct ReadOut {
     pub log_start: Offset,
     /// Complete record batches in order, one per element.
     pub records: Vec<Bytes>,
-    /// Whether the read registered a long poll (watch), so that an [`Answer::Readable`] follows.
+    /// Whether the shard watches the partition for this reader. If so, an [`Answer::Readable`] will announce new
+    /// records.
     pub watching: bool,
     /// An in-sync follower that is nearer to the client and holds
     /// the offset. The client should read from it instead (KIP-392).
     pub nearer: Option<NodeId>,
-    /// The last stable offset, or `None` if it equals the high watermark.
+    /// The first offset that is not stable yet, which Kafka calls the last stable offset. `None` if it equals the high
+    /// watermark.
     pub first_unstable: Option<Offset>,
-    /// The aborted transactions among `records`, ordered by first offset. Only [`Op::Committed`] lists them.
+    /// The aborted transactions among `records`, ordered by first offset. Empty unless the read has `read_committed`
+    /// isolation ([`Op::Committed`]).
     pub aborted: Vec<Aborted>,
 }
 
@@ -275,7 +280,7 @@ pub struct Assignment {
     pub leader: Option<NodeId>,
     /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// The version of this metadata. An ISR proposal names the version on which it is based.
+    /// The version of this assignment. The leader quotes this version when it proposes an ISR change.
     pub partition_epoch: PartitionEpoch,
     /// All nodes that hold a replica, including the leader.
     pub replicas: Vec<NodeId>,
@@ -330,7 +335,7 @@ pub struct LogConfig {
     pub retention_bytes: Option<u64>,
     /// Age that records must have before they are compacted.
     pub compaction_lag_ms: i64,
-    /// Age at which a closed segment is compacted regardless of `dirty_permille`. `None` sets no limit.
+    /// Age at which a closed segment is compacted even if the log's dirty ratio is low. `None` sets no limit.
     pub compaction_lag_ms_max: Option<i64>,
     /// How long a compacted log keeps a tombstone, which is the record that deletes a key.
     pub tombstone_ms: i64,
@@ -399,9 +404,8 @@ pub enum IsrRefusal {
 /// snapshot that sessions read, and `R` is the reply to a session's request.
 #[derive(Clone, Debug)]
 pub enum FromControl<V, R> {
-    /// Delivers a committed metadata change: the new snapshot, and the changed assignments of this shard's partitions.
-    /// The shard confirms the change with [`ToControl::Applied`]. The shard ignores the message unless `revision` is
-    /// above the last applied revision.
+    /// Announces a committed metadata change. The shard applies it and replies with [`ToControl::Applied`]. If
+    /// `revision` is not newer than the shard's, the shard ignores the message and does not reply.
     Delta {
         /// The metadata revision after the change.
         revision: Revision,
@@ -445,10 +449,13 @@ pub enum FromControl<V, R> {
     },
     /// The transaction coordinator's answer to one or more of the verifications requested with [`ToControl::Verify`].
     Verified {
-        /// The [`Verification::number`] of each request.
+        /// The ids ([`Verification::number`]) of the verification requests being answered.
         numbers: Vec<u64>,
-        /// A logical timestamp on success, or else the error to return to the producer. The timestamp tells the leader
-        /// whether the verification is newer than the producer's last transaction marker.
+        /// `Ok` confirms that the partition belongs to the producer's transaction. `Err` holds the error for the
+        /// producer.
+        ///
+        /// The `Stamp` is a logical timestamp. The leader uses it to ignore a confirmation that predates the producer's
+        /// last commit or abort.
         verdict: Result<Stamp, PartitionError>,
     },
     /// Renews the leadership lease. Once the lease expires, the shard refuses operations as if it were not the leader
@@ -465,7 +472,7 @@ pub enum FromControl<V, R> {
     /// Requests a shutdown: the shard stops accepting connections and records, flushes, and then sends
     /// [`ToControl::Stopped`]. Connections that are still open after `deadline` are closed.
     Stop {
-        /// How long connections may stay open, counted from the arrival of this message.
+        /// The shutdown grace period for open connections. It starts when the shard receives `Stop`.
         deadline: Duration,
     },
     /// Limits the rate at which the shard sends records to followers outside the ISR, in bytes per second. `None` sets
@@ -483,7 +490,7 @@ pub enum ToControl<Q> {
     },
     /// Confirms that the shard has applied a [`FromControl::Delta`].
     Applied {
-        /// The revision of the applied delta.
+        /// The revision of the cluster metadata that the shard has now applied.
         revision: Revision,
     },
     /// A session's request, which the control core answers with [`FromControl::Reply`].
@@ -517,14 +524,14 @@ pub enum ToControl<Q> {
     Dial {
         /// The node to connect to.
         node: NodeId,
-        /// The shard of `node` to connect to.
+        /// The target shard on that node.
         shard: ShardId,
     },
     /// The answer to [`FromControl::Stats`].
     Stats {
         /// The correlation id of the request.
         id: u64,
-        /// The shard's counters when it handled the request.
+        /// A snapshot of the shard's counters.
         stats: Box<crate::stats::ShardStats>,
     },
     /// The answer to [`FromControl::Stop`]: the shard has flushed its records and closed its connections.

@@ -35,7 +35,7 @@ pub struct Observation {
     pub traces: Vec<Trace>,
 }
 
-/// One local replica. `log_start <= high_watermark <= log_end`.
+/// A snapshot of one partition replica on this shard. Its offsets satisfy `log_start <= high_watermark <= log_end`.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -80,8 +80,8 @@ pub struct Stream {
     pub window_bytes: u64,
     /// The follower's lag in records, summed over its partitions.
     pub lag_records: u64,
-    /// The follower's largest time lag in any partition: how long ago it was last caught up there. Only partitions in
-    /// which the follower is in the ISR count.
+    /// Microseconds since the follower was last caught up. This is the maximum over the partitions whose ISR contains
+    /// the follower.
     pub lag_us: u64,
 }
 
@@ -114,7 +114,8 @@ pub struct FollowerTrace {
     pub node: NodeId,
     /// When the records were sent to the follower. Sending is delayed while the stream has no flow-control credit.
     pub sent_us: u64,
-    /// When the follower acknowledged the records, or `None` if it left the ISR instead.
+    /// Microseconds from the append's arrival to this follower's acknowledgement. `None` if the follower left the ISR
+    /// instead.
     pub acked_us: Option<u64>,
 }
 

@@ -33,8 +33,8 @@ pub struct ShardStats {
     pub batches_appended: u64,
     /// Appends that were refused at once. Failures while waiting for replicas do not count.
     pub appends_refused: u64,
-    /// The appends in `appends_refused` that were refused because of overload. Usually the disk could not keep up.
-    /// Other causes are too much decompression work, and too many bytes waiting for transaction verification.
+    /// Appends refused because of overload, usually a disk that cannot keep up. Other causes are too much decompression
+    /// work, and too many bytes waiting for transaction verification. Also counted in `appends_refused`.
     pub appends_overloaded: u64,
     /// Appends whose response told the producer to slow down.
     pub appends_throttled: u64,
@@ -87,8 +87,7 @@ pub struct ReplicationStats {
     pub leading: u64,
     /// Partitions that this shard follows.
     pub following: u64,
-    /// Replicas on this shard that neither lead nor follow. Their partition either has no leader, or is not assigned to
-    /// this shard in the metadata.
+    /// Replicas on this shard that neither lead nor follow, for example because their partition has no leader.
     pub offline: u64,
     /// Partitions that this shard leads, and whose ISR lacks some of the replicas.
     pub under_replicated: u64,
@@ -104,7 +103,7 @@ pub struct ReplicationStats {
     /// Open replication streams on which this shard is the follower.
     pub streams_in: u64,
 
-    /// Attempts to connect to a leader's shard.
+    /// The number of attempts to connect to a leader's shard.
     pub dials: u64,
     /// How many of the `dials` failed.
     pub dials_failed: u64,
@@ -114,14 +113,14 @@ pub struct ReplicationStats {
     pub bytes_out: u64,
     /// The part of `bytes_out` that was sent to followers outside the ISR.
     pub bytes_out_catch_up: u64,
-    /// The part of `bytes_out_catch_up` that was sent with raised priority, because a follower's lag
-    /// was not shrinking fast enough.
+    /// Record bytes sent with raised priority to out-of-sync followers that were catching up too slowly. Also counted
+    /// in `bytes_out_catch_up`.
     pub bytes_out_urgent: u64,
     /// Record bytes received from leaders and appended.
     pub bytes_in: u64,
     /// Subscription requests received from followers, each for one partition.
     pub subscriptions: u64,
-    /// Subscriptions that this shard refused as leader, either at once or after first accepting them.
+    /// Followers' requests to replicate a partition that this shard, as leader, rejected or later cancelled.
     pub subscriptions_refused: u64,
 
     /// How often this shard proposed to shrink an ISR, whether or not the proposal was committed.
@@ -146,13 +145,13 @@ pub struct FollowerStats {
     pub node: NodeId,
     /// How many of the node's replicas are outside the ISR.
     pub out_of_sync: u64,
-    /// Largest number of records that one of the node's replicas lacks.
+    /// The largest lag behind the leader among this follower node's replicas, in records.
     pub lag_records_max: u64,
-    /// The largest time lag among the node's replicas. A replica's time lag is the time since it was last caught up. A
-    /// replica that has never been caught up in the current leader epoch counts as zero.
+    /// The longest time since one of the node's replicas was last caught up. Replicas that have not yet caught up in
+    /// the current leader epoch are left out.
     pub lag_max: Duration,
-    /// Time from sending records to an in-sync replica until it
-    /// acknowledges them. Each stream measures one send at a time.
+    /// Time from sending records to an in-sync replica until the replica acknowledges them. This is sampled: each
+    /// connection times only one send at once.
     pub acks: Latencies,
 }
 

@@ -144,8 +144,8 @@ enum State {
 #[derive(Clone, Copy, Debug)]
 struct Lane {
     state: State,
-    /// How often this partition was repositioned ([`Consumer::seek`]) or paused (`Consumer::rest`). Each request
-    /// carries the current count, so that the consumer can recognize and ignore outdated responses.
+    /// The number of seeks and pauses on this partition so far. Each request is tagged with this number, so that
+    /// outdated responses can be ignored.
     changes: u32,
 }
 
@@ -167,7 +167,7 @@ pub struct Consumer {
     /// The error that every call returns once the topic is deleted.
     deleted: Option<Error>,
     bytes_max: u32,
-    /// The initial state of partitions that are added to the topic later.
+    /// Where to start reading a partition that is added to the topic, or whether to leave it paused.
     state_of_new: State,
 }
 
@@ -293,7 +293,8 @@ impl Consumer {
         }
     }
 
-    /// Schedules a retry of a partition's request, by posting an `Answer::Readable` to the inbox after a backoff.
+    /// Schedules a retry of a partition's request. After a backoff, a timer fakes an `Answer::Readable` response, which
+    /// makes the consumer ask again.
     fn later(&self, token: Token) {
         let inbox = Arc::clone(&self.inbox);
         self.site.alarm().after(RETRY, move || {

@@ -120,7 +120,7 @@ pub trait Settings {
     /// Checks the configuration as a whole.
     ///
     /// # Errors
-    /// When a value is not valid, or values contradict each other.
+    /// Fails if a value is invalid, or if values contradict each other.
     fn checked(self) -> Result<Loaded, Failure>;
 
     /// Returns the program's extensions that run on the node's cores: custom protocols, per-core state and executors.
@@ -268,13 +268,13 @@ impl Engine {
         GroupBuilder::new(&self.site, group, topic)
     }
 
-    /// Returns a handle that sends calls to the state that your program keeps on each core. Returns `None` unless the
-    /// node was started with [`Config::resident`].
+    /// Returns a handle for sending requests to your application's per-core `Resident` objects. Returns `None` unless
+    /// the node was started with [`Config::resident`].
     pub fn resident<R: Resident>(&self) -> Option<Calls<R>> {
         Calls::new(&self.site, self.resident.as_deref()?)
     }
 
-    /// Returns the program's key-value space, which all nodes of the cluster share.
+    /// Returns a small key-value store for your application's own data. All nodes of the cluster share the store.
     pub fn store(&self) -> Store {
         Store(Arc::clone(&self.site))
     }

@@ -256,7 +256,7 @@ impl<'a> Read<'a> {
         self.record.value
     }
 
-    /// Returns the value as bytes that outlive the [`Records`], without copying them.
+    /// Returns the value as reference-counted `Bytes`, without a copy. The result can outlive the [`Records`].
     pub fn value_bytes(&self) -> Option<Bytes> {
         self.record.value.map(|value| self.memory.slice_ref(value))
     }

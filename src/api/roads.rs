@@ -16,7 +16,7 @@ use super::site::Site;
 use crate::handle::{Error, Result};
 use crate::metadata::image::Topic;
 
-/// Routes the operations of one producer or consumer for a single topic.
+/// Routes a producer's or consumer's operations to the partition leaders of one topic.
 pub(super) struct Roads {
     topic: Arc<str>,
     /// The topic's id. A recreated topic of the same name has another id, and its offsets are unrelated.
@@ -41,10 +41,10 @@ impl Roads {
         }
     }
 
-    /// Sends an operation to the leader of a partition. Returns `false` if no leader can be reached now.
+    /// Sends an operation to the leader of partition number `index`. Returns `Ok(false)` if no leader is reachable now.
     ///
     /// # Errors
-    /// Fails if the topic was deleted.
+    /// Fails if the topic that `self` was created for has been deleted.
     pub fn submit(&self, index: u32, token: Token, op: Op) -> Result<bool> {
         let image = self.site.image();
         let index = PartitionIndex(index);

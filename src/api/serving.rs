@@ -19,7 +19,7 @@ use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::runtime::fronts::Protocol;
 
-/// A [`Config`] plus what the program adds to each core: custom protocols, state and executors. Pass it to
+/// A [`Config`] plus your application's extensions: custom protocols, per-core state and executors. Pass it to
 /// [`Engine::start`](super::Engine::start).
 #[derive(Clone)]
 pub struct Serving {
@@ -41,11 +41,12 @@ impl fmt::Debug for Serving {
     }
 }
 
-/// The queues that carry calls to the application's per-core state. They are stored as `Any`, and
-/// [`Engine::resident`](super::Engine::resident) downcasts them to their real type.
+/// A type-erased `Residents<R>`: the queues that carry requests to the application's object on each shard.
+/// [`Engine::resident`](super::Engine::resident) downcasts it.
 pub(super) type Waiting = Arc<dyn Any + Send + Sync>;
 
-/// Prepares the application's per-core state for the given number of shards.
+/// Sets up the application's `Resident` objects, given the number of shards. Returns their request queues, and the
+/// protocol handler that runs them.
 type Prepare = Arc<dyn Fn(&Config, usize) -> std::io::Result<(Waiting, Protocol)> + Send + Sync>;
 
 impl Config {
@@ -59,8 +60,8 @@ impl Config {
         Serving { config: self, on_cores: OnCores::default() }.serve(address, make)
     }
 
-    /// Keeps application state on the cores that own the partitions. `make` creates one [`Resident`] per shard, on the
-    /// shard's thread. A node has only one resident type.
+    /// Configures the node to run one [`Resident`], an object of your application, on each shard. `make` creates the
+    /// object on the shard's thread. All of a node's residents have the same type.
     pub fn resident<R: Resident>(self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Serving {
         Serving { config: self, on_cores: OnCores::default() }.resident(make)
     }
@@ -111,7 +112,7 @@ impl Config {
 }
 
 impl Serving {
-    /// Serves an additional protocol. A node supports up to 100.
+    /// Adds a custom protocol, served at `address`. A node supports up to 100 custom protocols.
     #[must_use]
     pub fn serve<F>(
         mut self,
@@ -125,8 +126,9 @@ impl Serving {
         self
     }
 
-    /// Keeps application state on the cores that own the partitions; see [`Config::resident`]. A node has only one
-    /// resident type, so this call replaces any earlier call to `resident`.
+    /// Keeps application state on the cores that own the partitions; see [`Config::resident`]. `make` creates one
+    /// instance of `R` per shard. A node supports only one such type, so calling this method again replaces the earlier
+    /// `make`.
     #[must_use]
     pub fn resident<R: Resident>(mut self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Self {
         let make: Arc<dyn Fn(ShardId) -> R + Send + Sync> = Arc::new(make);
@@ -148,7 +150,8 @@ impl Serving {
 }
 
 impl OnCores {
-    /// Returns the protocols that each shard runs, and the queues that carry calls to the application's per-core state.
+    /// Returns the application's custom protocols, which every shard runs. If a `Resident` is configured, also returns
+    /// the residents' request queues, and adds the handler that runs the residents to the protocols.
     pub(super) fn prepare(
         &self,
         config: &Config,

@@ -63,8 +63,8 @@ impl Store {
         self.run(op, |_, has_matched| has_matched)
     }
 
-    /// Commits `op`, then calls `answer` with the local key-value state. The second argument of `answer` is false if
-    /// `op` was a compare-and-set that did not match.
+    /// Commits `op`, then returns `answer(store, has_matched)`. The store is the local copy, and `has_matched` is false
+    /// only for a failed compare-and-set.
     fn run<T: Send + 'static>(
         &self,
         op: StoreOp,

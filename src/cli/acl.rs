@@ -67,7 +67,7 @@ pub struct AclArgs {
     /// A transactional id, or '*' for all
     #[arg(long, value_name = "NAME")]
     transactional_id: Vec<String>,
-    /// The cluster as a whole
+    /// Select the cluster itself as the resource
     #[arg(long)]
     cluster: bool,
     /// Treat the resource names as prefixes
@@ -181,8 +181,8 @@ impl AclArgs {
         Ok(acls)
     }
 
-    /// Returns the cluster's ACLs that match the flags. The callback `fits` tests whether an ACL matches a resource
-    /// name.
+    /// Returns the ACLs that match all command-line filters. The filter on resource names is checked with
+    /// `fits(acl, name)`.
     fn find(
         &self,
         client: &mut Connection,

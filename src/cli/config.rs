@@ -92,8 +92,8 @@ impl ConfigCommand {
 }
 
 impl NodesArgs {
-    /// Sends the request `order` to the selected nodes, and prints the changed keys that each node reports. Each key is
-    /// labeled "needs a restart" or, if it can change at runtime, with the text in `live`.
+    /// Sends a request to the selected nodes, and prints the changed configuration keys that each node reports. Each
+    /// key is labeled either "needs a restart" or with the text in `live`.
     fn run(&self, order: &Order, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
         let answers = match self.node.map(NodeId) {
             Some(node) => {

@@ -36,8 +36,8 @@ pub struct NodeArgs {
 /// The flags for commands that use a node's admin HTTP port: address, credentials, timeout and output format.
 #[derive(Debug, Clone, Args)]
 pub struct AdminArgs {
-    /// The admin address (`admin.addr`) of any node; https:// is optional. If several are given, separated by commas,
-    /// the first that answers is used. Without a login, a node accepts changes only from its own host
+    /// The admin address (`admin.addr`) of any node, with or without https://. Given a comma-separated list, the first
+    /// node that answers is used. To make changes from another host, you must log in
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9094")]
     pub admin: String,
     /// Print JSON instead of text
@@ -54,9 +54,9 @@ pub struct AdminArgs {
 /// The flags for TLS, login and the context file (a file of saved connection settings).
 #[derive(Debug, Clone, Default, Args)]
 pub struct AccessArgs {
-    /// Read the addresses, TLS settings and login from ~/.config/highwater/NAME.yaml, or from FILE. HIGHWATER_CONTEXT
-    /// can also name the file. If no file is named, default.yaml is used, and environment variables (such as
-    /// HIGHWATER_BOOTSTRAP or HIGHWATER_ADMIN) override it
+    /// Read the addresses, TLS settings and login from a file. A plain NAME means ~/.config/highwater/NAME.yaml.
+    /// HIGHWATER_CONTEXT can also name the file. Otherwise default.yaml is used, and only then do variables such as
+    /// HIGHWATER_BOOTSTRAP or HIGHWATER_ADMIN apply, overriding the file
     #[arg(long, value_name = "NAME|FILE", help_heading = "Access")]
     context: Option<String>,
     /// Use TLS; --tls-ca and --tls-cert imply it

@@ -1,8 +1,8 @@
-//! Fills in the address and credential flags that are missing from a command line. Values come first from `HIGHWATER_*`
-//! variables, then from a context file (a YAML file of saved connection settings).
+//! Adds missing address and credential flags to a command line. The values come from `HIGHWATER_*` environment
+//! variables and from a context file, a YAML file of saved connection settings.
 //!
-//! If the user selects a context file by name, the variables are ignored, because they may be meant for another
-//! cluster. The values are inserted into the command line as flags, so all commands follow the same precedence.
+//! - If the user names no file, the variables override the default file.
+//! - If the user names a file, the variables are ignored, because they may be meant for another cluster.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -59,7 +59,8 @@ pub(super) fn complete(
     Ok(line)
 }
 
-/// Returns the path of the context file that `name` selects. Without a name, returns `default.yaml` if it exists.
+/// Returns the path of the file with saved connection settings. A name such as `prod` means
+/// `~/.config/highwater/prod.yaml`. Without a name, returns `default.yaml` in that folder, if the file exists.
 fn locate(name: Option<OsString>, variable: Variable<'_>) -> Option<PathBuf> {
     let home = || variable("HOME").map(|home| Path::new(&home).join(".config"));
     let folder = variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home).map(|at| at.join("highwater"));

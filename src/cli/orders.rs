@@ -23,18 +23,19 @@ use crate::error::{ExitStatus, Failure};
 pub(super) enum Order {
     /// Re-reads the configuration without applying it. Answers with how it differs from the running configuration.
     Diff,
-    /// Re-reads the configuration, and applies the changes that need no restart. Answers with all changes, applied or
-    /// not.
+    /// Re-reads the configuration, and applies the changes that need no restart. The reply lists all changes, including
+    /// those not applied.
     Reload,
-    /// Overrides configuration keys with these `(key, value)` pairs until the next reload or restart. Answers with the
-    /// differences from the running configuration.
+    /// Overrides configuration keys with these `(key, value)` pairs until the next reload or restart. The reply lists
+    /// the old and new value of each changed key.
     Set(Vec<(String, String)>),
     /// Checks that the node could restart with the binary that is now installed on disk. Answers with a description of
     /// that binary.
     CheckProgram,
     /// Checks the installed binary as `CheckProgram` does. Then stops the node cleanly and executes that binary.
     Restart,
-    /// Answers with replication lag statistics: one [`Follower`] for each node that replicates from this node.
+    /// Asks the node for replication lag statistics. The response has one [`Follower`] for each node that replicates
+    /// from it.
     Followers,
     /// Runs one step of a cluster secret rotation, and answers with the fingerprint of the secret in use.
     Rotate(Step),
@@ -72,7 +73,7 @@ impl Order {
             .map_err(|failure| Failure::new(failure.status, format!("node {node}: {failure}")))
     }
 
-    /// Sends the order to each node in turn. The result for a node that is down is an error.
+    /// Sends this request to every node, one at a time. A node that is down gets an error as its result.
     pub fn give_all<T: DeserializeOwned + Send + 'static>(
         &self,
         admin: &AdminArgs,

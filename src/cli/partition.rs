@@ -1,4 +1,5 @@
-//! `highwater partition list|move|cancel|elect`, over the admin port.
+//! `highwater partition`: lists partitions, moves their replicas, cancels moves, and elects preferred leaders. All
+//! requests go to the admin port.
 
 use std::io::Write;
 

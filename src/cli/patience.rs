@@ -15,9 +15,8 @@ use crate::error::{ExitStatus, Failure};
 
 /// How long to wait for a node's response before also trying the next address.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Replaces `PATIENCE` for the first address if that node has already answered an earlier request from this process.
-/// The wait is longer because switching nodes is risky: another node may not have seen this process's earlier changes
-/// yet.
+/// How long to wait before also trying the next address, if the first node has already answered this process.
+/// Switching is a last resort, because another node may not have seen this process's changes yet.
 const PATIENCE_IN_USE: Duration = Duration::from_secs(5);
 
 /// The addresses from which this process has received a response, most recent first.

@@ -29,7 +29,7 @@ pub(super) enum Step {
     Accept(String),
     /// Switches to the secret with this fingerprint, and still accepts the other secret.
     Use(Fingerprint),
-    /// Stops accepting the second secret, so that only the secret in use remains valid.
+    /// Ends the rotation: from now on, only the secret in use is accepted.
     Retire,
 }
 

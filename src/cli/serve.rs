@@ -13,7 +13,8 @@ use crate::config::{
 };
 use crate::error::{ExitStatus, Failure};
 
-/// Maximum number of bytes read from a configuration file. The extra byte reveals a file that exceeds the size limit.
+/// Maximum number of bytes read from a configuration file. This is one more than the size limit, so that an oversized
+/// file is detected.
 const READ_BYTES_MAX: u64 = FILE_BYTES_MAX as u64 + 1;
 
 /// The arguments of `highwater serve`, and of `highwater` without a subcommand.

@@ -1,5 +1,5 @@
-//! The main thread of a running node: it waits for signals and orders (operator requests), reloads the configuration,
-//! and restarts the program.
+//! The main thread of a running node. It handles signals and operator requests, such as a request to reload the
+//! configuration or to re-exec the binary.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -137,11 +137,10 @@ impl<'a> Supervisor<'a> {
         Ok(differences)
     }
 
-    /// Reads the cluster secrets that `config` specifies, and returns their fingerprints. The secret that the node
-    /// would use comes first.
+    /// Returns the fingerprints of the cluster secrets in `config`: the active secret, then the next secret, if any.
     ///
-    /// Fails if the running node does not already accept the first secret: switching to it would cut the node off from
-    /// the cluster.
+    /// Fails if that active secret is unknown to the running node. Switching to it would cut the node off from the
+    /// cluster.
     fn checked_secrets(&self, config: &Config) -> Result<Vec<Fingerprint>, String> {
         let found = secrets_of(config)?;
         if !self.secrets.is_empty() && found.first().is_some_and(|secret| !self.secrets.contains(secret)) {

@@ -1,4 +1,4 @@
-//! Values of arguments that several commands take, and their parsers.
+//! Types and parsers for command-line arguments that several commands share.
 
 /// A topic, or one partition of it.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,14 +8,14 @@ use crate::kafka::SecurityProtocol;
 /// Who may use the admin port. `/healthz` and `/readyz` are open to everybody.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminAccess {
-    /// Access depends on the listen address and on the security settings for Kafka clients:
+    /// Access depends on the admin port's address and on how Kafka clients are secured:
     ///
-    /// - Loopback address, with ACLs or with both SASL and a superuser: a password is required, except for
-    ///   `/metrics`, `/cluster` and `/members`.
-    /// - Loopback address, in all other cases: same as `Open`.
-    /// - Non-loopback address, with TLS, SASL or ACLs: same as `Login`.
-    /// - Non-loopback address, in all other cases: remote hosts may read only `/metrics`, `/cluster` and
-    ///   `/members`.
+    /// - Loopback, with ACLs, or with SASL and a superuser: a password is required, except for the public paths.
+    /// - Loopback otherwise: no password is required.
+    /// - Other address, with TLS, SASL or ACLs: TLS and a superuser's password are required.
+    /// - Other address otherwise: remote hosts may read only the public paths.
+    ///
+    /// The public paths are `/metrics`, `/cluster` and `/members`.
     Auto,
     /// Clients need TLS and the password of a superuser.
     Login,
@@ -29,11 +29,13 @@ impl Words for AdminAccess {
 }
 
 impl Config {
-    /// Returns `admin.access`, with `Auto` resolved where possible:
+    /// Returns the access mode that the admin server starts from. This is `admin.access`, except that `Auto`
+    /// becomes:
     ///
-    /// - On a loopback address, `Auto` becomes `Open`. The admin server may still require a password.
-    /// - On any other address, `Auto` becomes `Login` if Kafka clients use TLS, SASL or ACLs.
-    /// - Otherwise `Auto` is returned unchanged. It limits what remote hosts may read.
+    /// - `Open` on a loopback address. The server may add a password check of its own.
+    /// - `Login` on any other address, if Kafka clients use TLS, SASL or ACLs.
+    ///
+    /// If neither applies, the result is `Auto`, and the server limits what remote hosts may read.
     pub fn admin_access(&self) -> AdminAccess {
         let protects_clients = self.security.clients.acls
             || self.security.tls.files.cert_file.is_some()

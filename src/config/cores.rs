@@ -134,7 +134,7 @@ pub enum CoreError {
     /// A configured core does not exist or is offline.
     #[error("`cores.{key}` names core {core}, which does not exist: this host has cores {online}")]
     NoSuchCore {
-        /// The key of the `cores` section that names the core: `control` or `shards`.
+        /// The setting at fault: `control` for `cores.control`, or `shards` for `cores.shards`.
         key: &'static str,
         /// The missing core.
         core: CoreId,
@@ -147,7 +147,7 @@ pub enum CoreError {
          cores {allowed}"
     )]
     Forbidden {
-        /// The key of the `cores` section that names the core: `control` or `shards`.
+        /// The setting at fault: `control` for `cores.control`, or `shards` for `cores.shards`.
         key: &'static str,
         /// The forbidden core.
         core: CoreId,
@@ -193,7 +193,7 @@ pub enum CoreError {
          `cores: auto`, which shares it"
     )]
     NoCoreForShards {
-        /// The only usable core.
+        /// The only core available to the process, which `cores.control` has reserved.
         core: CoreId,
     },
     /// `cores.pin` is `true`, but there are fewer usable cores than threads.

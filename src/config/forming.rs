@@ -1,4 +1,4 @@
-//! Checks the `cluster` and `security` keys for contradictions. The checks run for every configuration.
+//! Checks the `cluster` and `security` sections of the configuration for contradictory settings.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -140,8 +140,10 @@ impl Config {
         out.extend(self.on_core_ports(&["kafka.core_port_first", "cluster.cluster_addr"], peers));
     }
 
-    /// Returns a configuration error if `addr` uses one of the ports that `routing: core` reserves for the shards.
-    /// `keys` names two configuration keys: the key for the first reserved port, and the key for `addr`.
+    /// Reports a contradiction if the port of `addr` is in the range of per-shard Kafka ports. That range is in
+    /// use only with the setting `routing: core`.
+    ///
+    /// `keys` holds the setting names for the message: `[start of the range, addr]`.
     pub(super) fn on_core_ports(&self, keys: &'static [&str; 2], addr: SocketAddr) -> Option<Contradiction> {
         let ([of_first, of_addr], first) = (keys, self.kafka.core_port_first);
         let is_taken = (first..first + SHARDS_MAX).contains(&u32::from(addr.port()));

@@ -1,8 +1,8 @@
-//! Detects the CPU cores and memory available to this process. Also claims the cores that the node pins threads
-//! to, so that other nodes on the host avoid those cores.
+//! Detects the CPU cores and memory available to this process. Also takes an advisory lock (a *claim*) on each
+//! core that the node pins a thread to. Other nodes on the host avoid claimed cores.
 //!
-//! This I/O code runs once on the main thread, before the control thread and the shards start. It changes nothing
-//! on the host.
+//! This I/O code runs once on the main thread, before the control thread and the shards start. It changes no host
+//! settings, and the claims end with the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,8 +25,8 @@ pub struct CoreClaims {
 }
 
 impl CoreClaims {
-    /// Keeps the claims on the cores to which `plan` pins a thread. Releases all other claims, so that other nodes
-    /// can use those cores.
+    /// Unlocks the CPU cores that `plan` does not pin a thread to, so that other nodes can use them. The pinned
+    /// cores stay locked.
     pub fn keep(&mut self, plan: &CorePlan) {
         let pinned: BTreeSet<CoreId> =
             plan.control.iter().chain(plan.shards.iter().flatten()).copied().collect();
@@ -35,14 +35,16 @@ impl CoreClaims {
 }
 
 impl Host {
-    /// Reads the online cores, the affinity mask and the cgroup
-    /// quota, and claims every core that no other node has claimed.
+    /// Reads the online cores, the affinity mask and the cgroup quota. Also takes an advisory lock on each free,
+    /// usable core, so that other nodes on this host avoid it.
     ///
-    /// Call [`CoreClaims::keep`] once the plan is known, and hold the claims as long as the node runs. If two nodes
-    /// start at the same moment, each may claim some of the cores. Both then run unpinned, which is the safe outcome.
+    /// After assigning threads, call [`CoreClaims::keep`] to keep only the locks of the cores in use. Hold those
+    /// locks as long as the node runs.
     pub fn detect() -> (Self, CoreClaims) {
         let mut host = Self::read();
         let mut claims = CoreClaims::default();
+        // Two nodes that start together may each lock only some of the cores. Each then finds cores taken and
+        // leaves its threads unpinned, which is safe.
         for core in host.allowed.intersection(&host.online) {
             let name = format!("highwater/pinned-core/{core}");
             let address = SocketAddr::from_abstract_name(name).expect("the name is far below 108 bytes");
@@ -56,8 +58,8 @@ impl Host {
         (host, claims)
     }
 
-    /// Reads the host's properties like [`Host::detect`], but claims no core. `claimed` is left empty: the only
-    /// way to detect another node's claim is to try to claim the same core.
+    /// Like [`Host::detect`], but does not check which CPU cores other nodes on this host have reserved, and
+    /// reserves none itself. The `claimed` set is empty.
     pub fn read() -> Self {
         let fallback = || {
             let count = std::thread::available_parallelism().map_or(1, |n| n.get());
@@ -90,12 +92,12 @@ pub fn memory_limit() -> Option<u64> {
     groups("memory").iter().flat_map(|group| limits_in(group)).chain(total).min()
 }
 
-/// Whether this process is in a container, and so may not see the core claims of other nodes on the host. Returns
-/// true if either of these holds:
+/// Whether this process runs in a container, which can hide other nodes on the same host. Either sign counts:
 ///
-/// - The process is outside the initial PID namespace, which is recognized by its fixed id.
-/// - The process and PID 1 are in different network namespaces. This can happen for a system service.
+/// - The process is outside the initial PID namespace.
+/// - The process's network namespace differs from that of PID 1. This also matches an isolated system service.
 fn is_in_container(proc: &Path) -> bool {
+    // The initial PID namespace has a fixed id.
     const HOST: &str = "pid:[4026531836]";
     let namespace = |of: &str| fs::read_link(proc.join(of)).ok();
     let network = namespace("self/ns/net");
@@ -114,9 +116,6 @@ fn groups(controller: &str) -> Vec<PathBuf> {
 ///
 /// `groups` is the text of /proc/self/cgroup. With cgroup v2 it has one line, `0::/PATH`. With v1 it has one line
 /// per controller, such as `4:memory:/PATH`.
-///
-/// Inside a container, PATH may be a path on the host that the container cannot see. In that case, the container's
-/// own cgroup is mounted at the root of the hierarchy, which is always part of the result.
 fn groups_in(groups: &str, root: &Path, controller: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for line in groups.lines() {
@@ -128,6 +127,8 @@ fn groups_in(groups: &str, root: &Path, controller: &str) -> Vec<PathBuf> {
             _ => continue,
         };
         let own = root.join(path.trim_start_matches('/'));
+        // In a container, `own` may not exist, because the container's cgroup is mounted at `root`. Including
+        // `root` covers that case.
         found.extend(own.ancestors().take_while(|folder| folder.starts_with(&root)).map(Path::to_owned));
     }
     found

@@ -292,8 +292,8 @@ impl Reader {
         reader
     }
 
-    /// Returns a configuration in which the key `path` has its value from the sources, and all other keys have
-    /// their defaults. Invalid values are skipped.
+    /// Returns the default configuration, except that the key at `path` has the user's value. Invalid values are
+    /// skipped.
     fn with_only(&self, path: &str) -> Config {
         let mut config = Config::default();
         for Assignment { key, raw, .. } in self.assignments.iter().filter(|a| KEYS[a.key].path == path) {

@@ -23,20 +23,20 @@ const MIB: u64 = 1 << 20;
 const NODE_BYTES: u64 = 24 * MIB;
 /// Baseline memory use of an idle shard, in bytes.
 const SHARD_BYTES: u64 = 8 * MIB;
-/// Minimum memory for one shard's traffic, in bytes. This memory is split into four parts: records, requests,
-/// responses and reads. At the minimum, each part can hold two typical batches.
+/// Minimum size of one shard's buffer memory, in bytes. The record cache, requests, responses and disk reads each
+/// get a part. At this size, each part holds two typical batches.
 const LOAD_BYTES_MIN: u64 = 8 * MIB;
 
-/// A node's memory limit, and how much of that memory each shard may use for traffic.
+/// A node's memory limit, and each shard's share of it for records, requests, responses and reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
     allowed: u64,
     needed: u64,
     shards: u64,
-    /// One shard's budget in bytes, shared by records, requests, responses and reads.
+    /// Bytes of buffer memory per shard, split among the record cache, requests, responses and disk reads.
     load: u64,
-    /// The part of `load` that caches recent records for consumers and followers. Records that have not been
-    /// written to log segments yet also count against this part.
+    /// Size of one shard's cache of recent records, in bytes. Records not yet written to log segments count too.
+    /// This is a part of `load`.
     records: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The configuration of a node: what every section means, with its units.
+//! A node's configuration, with one type for each section.
 //!
 //! [`load`] builds a [`Config`] from four layers. Later layers override earlier ones:
 //!
@@ -8,8 +8,7 @@
 //! 4. command-line flags
 //!
 //! The `keys` module lists all keys in one table. The table drives parsing, spelling suggestions, environment
-//! variable names and `config show-default`. To add a key, add one table entry and one field in this file. Every
-//! key has an effect.
+//! variable names and `config show-default`. To add a key, add one table entry and one field in this file.
 //!
 //! Only the `host` and `secret` submodules do I/O. This module runs on the main thread, at startup and on each
 //! reload.
@@ -194,8 +193,10 @@ pub struct Replication {
     /// Maximum number of record bytes in flight on one replication stream. A stream runs from a leader's shard to
     /// a follower's shard.
     pub stream_credit_bytes: u64,
-    /// Limit on the total rate at which out-of-sync replicas fetch from this node, in bytes per second. With
-    /// `None`, they get the bandwidth that in-sync replicas leave unused, and more if they are not catching up.
+    /// Limit on the total rate at which out-of-sync replicas fetch from this node, in bytes per second.
+    ///
+    /// `None` makes the rate adaptive: in-sync replicas have priority, but a replica that fails to catch up is
+    /// given more bandwidth.
     pub catch_up_bytes_per_second: Option<u64>,
 }
 
@@ -315,11 +316,11 @@ pub struct Cores {
     pub control: Option<CoreId>,
     /// One core for each shard, in shard order. At most one of `shards` and `shard_count` is set.
     pub shards: Option<Vec<CoreId>>,
-    /// Number of shards if `shards` is not set. `None` means the number of usable cores, minus one for the control
-    /// thread. A CPU quota can lower that number.
+    /// The number of shards, as an alternative to listing their cores in `shards`. `None` means one shard per
+    /// usable core, except for the control thread's core. A CPU quota can lower this default.
     pub shard_count: Option<u32>,
-    /// Whether threads are pinned to cores. `None` pins them if each thread can have a dedicated core. `None` also
-    /// pins them if `control` or `shards` is set, even if other processes may share those cores.
+    /// Whether to pin threads to cores. `None` means yes if each thread can have a dedicated core, or if `control`
+    /// or `shards` names specific cores.
     pub pin: Option<bool>,
     /// How long an idle shard busy-polls before it sleeps. With zero, it never polls. With `None`, it polls only
     /// if polling has recently found work.
@@ -420,9 +421,9 @@ pub struct Admin {
 pub enum AdminMessages {
     /// The admin web page never shows the contents of the messages stored in topics.
     Nowhere,
-    /// Only browsers on the node's own host see messages.
+    /// The admin web page shows the contents of Kafka records only to browsers on the node's own host.
     Loopback,
-    /// Everybody who can open the page sees messages.
+    /// The admin web page shows the contents of Kafka records to everybody who can open it.
     Anywhere,
 }
 
@@ -707,7 +708,8 @@ impl Config {
 pub const JOURNAL_FILES_MIN: u64 = 4;
 /// Bytes allowed for the parts of a Produce request other than its record batch. This is a generous estimate.
 const REQUEST_OVERHEAD_BYTES: u64 = 64 << 10;
-/// Maximum number of shards per node. With `routing: core`, this many broker ids are reserved for each node.
+/// Maximum number of shards per node. If each shard appears as its own Kafka broker (`routing: core`), each node
+/// reserves this many broker ids.
 pub const SHARDS_MAX: u32 = 1024;
 
 fn overlap_ip(a: IpAddr, b: IpAddr) -> bool {

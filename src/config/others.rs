@@ -5,7 +5,8 @@
 pub enum Meaning {
     /// An alias of the given key.
     Same(&'static str),
-    /// An alias of the given key, except that a number without a unit means seconds.
+    /// The `rivven-cluster` key is a duration that maps to this Highwater key. A number without a unit means
+    /// seconds.
     Seconds(&'static str),
     /// The configuration key has no equivalent in Highwater. The text explains why the setting is not needed.
     Nothing(&'static str),

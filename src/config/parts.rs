@@ -41,8 +41,11 @@ impl Storage {
         }
     }
 
-    /// Returns the storage settings of one of `shards` shards.
-    /// `new_journal` has the same meaning as for [`Self::journal`].
+    /// Returns the storage settings for a single shard.
+    ///
+    /// - `shards` is the number of shards on the node.
+    /// - `new_journal` is the id to give the shard's journal if the journal has to be created. The id must be
+    ///   unguessable (see [`Self::journal`]).
     pub fn of_shard(&self, shard: ShardId, shards: usize, new_journal: u64) -> StorageConfig {
         let tail_bytes = self.tail_bytes_of_shard(shards) as u64;
         let checkpoint_bytes = self.checkpoint_bytes_of_shard(shards);
@@ -84,9 +87,11 @@ impl Storage {
 
     /// Returns how many bytes one shard writes to its journal between checkpoints.
     ///
-    /// - The minimum is the size of one journal file, because a checkpoint releases only whole files.
-    /// - The maximum is half of the throttling threshold (`journal_bytes_soft_of_shard`), so that a checkpoint can
-    ///   finish before producers are throttled.
+    /// The result is the shard's share of the configured `checkpoint_bytes`, clamped to this range:
+    ///
+    /// - At least one journal file, because a checkpoint releases only whole files.
+    /// - At most half the journal's soft limit. A checkpoint can then finish before that limit throttles
+    ///   producers.
     pub fn checkpoint_bytes_of_shard(&self, shards: usize) -> u64 {
         let soft = self.journal_bytes_soft_of_shard(shards);
         share(self.checkpoint_bytes, shards).clamp(self.journal_file_bytes, soft / 2)
@@ -108,8 +113,10 @@ fn share(of_node: u64, shards: usize) -> u64 {
 }
 
 impl Config {
-    /// Returns the replication settings of one of `shards` shards. `seed` seeds the retry jitter, and may have any
-    /// value.
+    /// Returns the replication settings for a single shard.
+    ///
+    /// - `shards` is the number of shards on the node.
+    /// - `seed` is the random seed for the retry jitter. Any value will do.
     pub fn replication_of_shard(&self, shards: usize, seed: u64) -> ReplicationConfig {
         let own = &self.cluster.replication;
         ReplicationConfig {

@@ -21,7 +21,7 @@ pub enum Raw {
     List(Vec<String>),
     /// The keys of a section with their values.
     Section(Vec<(String, Raw)>),
-    /// A list with nested or empty items. The string describes the list for error messages.
+    /// An invalid list: some item is nested or empty. Only a description is kept, for use in error messages.
     Nested(&'static str),
 }
 
@@ -525,8 +525,9 @@ impl Shape for Text {
     }
 }
 
-/// An optional value. The first field is the keyword that stands for `None`; an empty value also means `None`. The
-/// second field is the shape that parses all other values.
+/// A parser for an optional setting, written as `Or(keyword, parser)`.
+///
+/// The keyword and the empty value both parse as `None`. All other values go to the inner parser.
 pub struct Or<S>(pub &'static str, pub S);
 
 impl<S: Shape> Shape for Or<S> {
@@ -570,7 +571,7 @@ impl Shape for CoreList {
     }
 }
 
-/// The number of one CPU core.
+/// A parser for a setting that holds a single CPU core id.
 pub struct OneCore;
 
 impl Shape for OneCore {

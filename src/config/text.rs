@@ -1,12 +1,14 @@
 //! Decodes a configuration file from UTF-8 or UTF-16, with or without a byte-order mark. Windows
 //! tools may save any of these.
 
-/// Decodes `bytes` and removes any byte-order mark. If there is no mark, a zero in one of the first two bytes
-/// means UTF-16. This works because a configuration starts with an ASCII character, whose UTF-16 form has a zero
-/// byte.
+/// Decodes a configuration file as UTF-8 or UTF-16, and removes any byte-order mark.
+///
+/// Without a mark, a zero in one of the first two bytes means UTF-16. This works because a configuration starts
+/// with an ASCII character.
 ///
 /// # Errors
-/// When the bytes are not valid text. The error is worded so that it can follow the file's name.
+/// Fails if the bytes are not valid text. The message does not name the file, so the caller should prepend the
+/// name.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (units, rest) = bytes.as_chunks::<2>();

@@ -12,7 +12,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 pub const FILE_BYTES_MAX: usize = 256 * 1024;
 /// Maximum nesting depth of sections and lists. A valid configuration needs at most four levels.
 pub const DEPTH_MAX: usize = 8;
-/// Maximum number of keys and values together.
+/// Maximum number of YAML nodes in a configuration text. Each key and each value counts as one node.
 pub const NODES_MAX: usize = 4096;
 
 /// One value and the line it starts on, counted from 1.
@@ -52,7 +52,7 @@ fn error(line: usize, what: impl Into<String>) -> YamlError {
     YamlError { line, what: what.into() }
 }
 
-/// Parses one YAML document. An empty text is an empty section.
+/// Parses one YAML document. An empty document yields an empty mapping.
 pub fn parse(text: &str) -> Result<Node, YamlError> {
     if text.len() > FILE_BYTES_MAX {
         return Err(error(

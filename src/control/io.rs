@@ -22,11 +22,13 @@ pub struct ProposalId(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct KeepId(pub u64);
 
-/// Identifies a request that the driver submits directly, not through a shard. The driver chooses the id.
+/// Identifies a request that reaches the control core from within this process, not through a shard. The sender chooses
+/// the id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LocalId(pub u64);
 
-/// Identifies another node's request for a lease; chosen by the driver.
+/// Pairs another node's lease request (`Input::LeaseAsked`) with its reply. The code that submits the input chooses the
+/// id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LeaseId(pub u64);
 
@@ -54,34 +56,41 @@ pub enum Input {
     Committed {
         /// The revision of the metadata once the entry is applied.
         revision: Revision,
-        /// The id of the proposal, if this incarnation of this node proposed the entry.
+        /// The id under which this node proposed the committed entry. `None` if another node did, or this node did
+        /// before its last restart.
         proposal: Option<ProposalId>,
         /// The commands to apply to the metadata.
         entry: Entry,
     },
-    /// A proposal failed: its entry is not in the log and never will be. The one exception is a proposal that was in
-    /// flight when a snapshot was installed; see [`Input::Image`].
+    /// A proposal to the metadata log failed. Normally this means that the entry will never be committed.
+    ///
+    /// However, the outcome is unknown if a Raft snapshot ([`Input::Image`]) was installed while the proposal was in
+    /// flight. The snapshot may include the entry.
     ProposalFailed {
         /// The id from the [`Output::Propose`] that failed.
         proposal: ProposalId,
         /// Why the proposal failed, as human-readable text.
         reason: String,
     },
-    /// Raft installed a snapshot in place of entries that this node never received. The image holds the snapshot's full
-    /// metadata, which is never older than the node's current copy. The image lacks the partition-to-shard mapping.
+    /// Raft installed a snapshot in place of entries that this node never received.
     ///
-    /// The driver still reports the outcome of a proposal in flight. If the driver cannot tell whether the snapshot
-    /// includes the proposed entry, it sends [`Input::ProposalFailed`], although the entry may have been committed.
+    /// The value is the snapshot's full metadata, never older than the node's current copy. Snapshots omit this node's
+    /// partition-to-shard mapping, so the control core keeps its existing mapping.
+    ///
+    /// The snapshot may hide whether a pending proposal was committed. Such a proposal is reported as
+    /// [`Input::ProposalFailed`], even though it may have succeeded.
     Image(Box<Image>),
-    /// This input says who leads the metadata log, as far as this node knows. The driver sends it at each change.
+    /// The Raft leader or term of the metadata log has changed, as far as this node knows.
     Leadership {
         /// The current Raft term, as far as this node knows.
         term: u64,
         /// The current Raft leader; `None` if this node knows of none.
         leader: Option<NodeId>,
     },
-    /// The driver has extended this node's partition leadership lease. Only drivers that obtain leases themselves send
-    /// this input; other drivers send [`Input::RenewLease`].
+    /// Extends this node's partition leadership lease directly, without asking the Raft leader.
+    ///
+    /// This input is for callers that manage leases themselves, such as a simulation. A real cluster node sends
+    /// [`Input::RenewLease`] instead, and the control core then obtains the lease.
     Lease {
         /// When the lease expires.
         until: Instant,
@@ -98,7 +107,8 @@ pub enum Input {
         id: LeaseId,
         /// The requesting node and its registration epoch.
         asking: Asking,
-        /// This node's Raft term, and how long ago it last had contact with a quorum and with the requesting node.
+        /// What this node needs to decide on the lease request: its Raft term, and how recently it heard from a quorum
+        /// and from the requesting node.
         standing: Standing,
     },
     /// The leader of the metadata log granted the lease that [`Output::AskForLease`] requested.
@@ -113,19 +123,19 @@ pub enum Input {
     /// Time since the Raft leader's last contact with each node. Only the leader's driver sends this input:
     /// periodically, and soon after gossip reports a node dead.
     Heard(Heard),
-    /// The write requested by an [`Output::Keep`] is durable.
+    /// A write of the partition-to-shard mapping is now durable. [`Output::Keep`] requested the write.
     Kept {
-        /// The id from the [`Output::Keep`] that completed.
+        /// The id of the completed write, as given in the [`Output::Keep`] that requested it.
         id: KeepId,
     },
     /// The write requested by an [`Output::Keep`] failed. The control core retries after a delay.
     KeepFailed {
-        /// The id from the [`Output::Keep`] that failed.
+        /// The id of the failed disk write, as given in the [`Output::Keep`] that requested it.
         id: KeepId,
         /// Why the write failed, as human-readable text.
         reason: String,
     },
-    /// A request that the driver submits directly, not through a shard.
+    /// A request to the control core that comes from within this process, not through a shard.
     Local {
         /// The id to pass back in [`Output::LocalReply`].
         id: LocalId,
@@ -169,7 +179,7 @@ pub enum Output {
     Keep {
         /// The id to pass back with the outcome.
         id: KeepId,
-        /// Each changed partition with its new shard; `None` if this node no longer has the partition.
+        /// Pairs of a partition and its new shard. The shard is `None` if this node no longer has the partition.
         changes: Vec<(PartitionId, Option<ShardId>)>,
     },
     /// Request a lease from the Raft leader. If the lease is granted, the driver answers with [`Input::Leased`].
@@ -184,7 +194,7 @@ pub enum Output {
     },
     /// Answer another node's request for a lease.
     AnswerLease {
-        /// The id from the [`Input::LeaseAsked`] that is answered.
+        /// The id of the lease request, copied from [`Input::LeaseAsked`].
         id: LeaseId,
         /// Whether the lease is granted.
         granted: bool,
@@ -201,7 +211,7 @@ pub enum Output {
     },
     /// Deliver the reply to a request that the driver submitted directly.
     LocalReply {
-        /// The id from the [`Input::Local`] that is answered.
+        /// The id that the request carried in [`Input::Local`].
         id: LocalId,
         /// The outcome of the request.
         reply: Reply,
@@ -215,7 +225,8 @@ pub enum Output {
     Stopped {
         /// The shards that did not stop within the deadline.
         late: Vec<ShardId>,
-        /// If the shutdown was clean, this holds the incarnation's registration epoch. Otherwise it is `None`.
+        /// Proof of a clean shutdown: the node's registration epoch, like Kafka's broker epoch. `None` after an unclean
+        /// shutdown.
         clean: Option<RegistrationEpoch>,
     },
     /// The node must stop because of a fatal error.
@@ -238,7 +249,7 @@ pub enum ControlFatal {
          directory was copied", incarnation.0
     )]
     Superseded {
-        /// The later incarnation that is now registered.
+        /// The incarnation number of the newer process that registered with this node's id.
         incarnation: Incarnation,
     },
     /// Two shards recovered records of the same partition. Only one shard may own a partition, so the files in the data
@@ -248,11 +259,11 @@ pub enum ControlFatal {
          directory do not belong together. Restore all of them from one copy"
     )]
     HeldTwice {
-        /// The partition that two shards recovered.
+        /// The partition that was found on two shards, although only one may hold it.
         partition: PartitionId,
-        /// One shard that holds records of the partition.
+        /// One of the two shards that conflict over the partition.
         first: ShardId,
-        /// Another shard that holds records of the partition.
+        /// The other of the two shards that conflict over the partition.
         second: ShardId,
     },
 }

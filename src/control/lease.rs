@@ -1,35 +1,29 @@
-//! The partition leadership lease: how long a node may act as a leader without contact with the controller.
+//! The partition leadership lease: how long a node may lead partitions without contact with the controller.
 //!
 //! This module runs on the control core and is pure. Every node periodically requests a new lease from the controller,
-//! which is the Raft leader of the metadata log. A granted lease starts at the time of the *request*. A node whose
-//! lease has expired refuses all requests that only a partition leader may answer. Clients therefore leave an isolated
-//! node and turn to other nodes.
+//! which is the Raft leader of the metadata log. A lease starts when it is *requested*, however late the controller
+//! responds. After its lease expires, a node refuses all requests that need a partition leader. The clients of an
+//! isolated node therefore switch to other nodes.
 //!
-//! Two nodes may briefly act as leaders of one partition. The lease does not prevent this, and no safety guarantee
-//! depends on the lease. For example, suppose that gossip reports a node dead and the controller has also lost contact
-//! with that node. The node's partitions then get new leaders immediately, even if its lease is still valid.
+//! The controller grants a lease only if all of these conditions hold:
 //!
-//! The leader epoch makes this overlap safe:
+//! - The node is registered and unfenced, and the controller has not begun to fence it.
+//! - The node and a majority of voters have each acknowledged a recent Raft message. A message is recent if the
+//!   controller sent it within the last minimum election timeout.
+//! - The controller has applied its own [`TakeControl`] command, so it knows which nodes earlier controllers fenced.
 //!
-//! - The new leader is one of the old leader's in-sync replicas, and has moved to a newer epoch. If the old leader was
-//!   the only in-sync replica, no new leader is elected.
-//! - The new leader no longer fetches from the old leader. The old leader therefore can neither acknowledge `acks=all`
-//!   writes nor advance its high watermark.
+//! A deposed controller therefore stops granting leases within one such timeout. If the node or the controller is
+//! isolated, the node stops leading within that timeout plus one lease. The controller's own lease starts when it sent
+//! the last message that a majority acknowledged.
+//!
+//! No safety guarantee depends on the lease. A node can be fenced while its lease is valid, so a partition may briefly
+//! have two leaders. The leader epoch makes this overlap safe:
+//!
+//! - The new leader comes from the old leader's ISR. If the ISR has no other member, no new leader is elected.
+//! - The new leader is in a newer epoch, so it has stopped replicating from the old leader. Without that replica, the
+//!   old leader can neither acknowledge `acks=all` writes nor advance its high watermark.
 //! - Consumers of the old leader see only records below its high watermark. The new leader also has these records.
-//! - An `acks=1` write may be lost, but `acks=1` never promises that a record survives a leader change.
-//!
-//! A stale leader can act only for a limited time. Below, `lease` and `word_age_max` are the two durations in `Times`:
-//!
-//! - If node N requests a lease at time `s`, N may lead until `s + lease` at the latest, however late the controller C
-//!   responds.
-//! - C grants the lease only if N's incarnation is registered and unfenced, and C has not begun to fence it.
-//! - C also requires recent contact: N and a majority of voters must each have acknowledged a Raft message that C sent
-//!   within the last `word_age_max`. A deposed C therefore stops granting leases within `word_age_max`. If either N or
-//!   C is cut off from the cluster, N stops leading within `lease + word_age_max`.
-//! - A new controller grants no lease until it has applied its own [`TakeControl`] command. By then it has applied all
-//!   earlier entries, so it knows which nodes earlier controllers fenced.
-//! - The controller also grants a lease to itself. That lease starts when the controller sent the last message that a
-//!   majority acknowledged.
+//! - An `acks=1` write may be lost, as in any leader change.
 //!
 //! [`TakeControl`]: highwater_metadata::command::Command::TakeControl
 
@@ -51,9 +45,10 @@ const LEASE_FACTOR: u32 = 5;
 pub struct Times {
     /// Duration of a granted lease, measured from the request.
     pub lease: Duration,
-    /// Maximum age of the controller's last contact with a quorum, and with the node that requests a lease. If either
-    /// contact is older, the lease is refused. The age counts from when the controller sent the newest Raft message
-    /// that was acknowledged.
+    /// Maximum age of a Raft message that still proves contact with a node.
+    ///
+    /// The controller grants a leadership lease only if a quorum and the requesting node have acknowledged messages
+    /// this recent.
     pub word_age_max: Duration,
 }
 
@@ -96,7 +91,7 @@ pub fn decode_asking(bytes: &[u8]) -> Result<Asking, EnvelopeError> {
     open(ASKING, bytes)
 }
 
-/// The state of the controller's Raft leadership at the time of a lease request.
+/// The controller's Raft state, from which it decides whether to grant a node a partition leadership lease.
 #[derive(Clone, Copy, Debug)]
 pub struct Standing {
     /// The controller's node id.
@@ -106,13 +101,14 @@ pub struct Standing {
     /// How long ago the controller sent the newest message that a quorum has acknowledged. Zero if the controller is
     /// the only voter.
     pub quorum_age: Duration,
-    /// How long ago the controller sent the newest message that the requesting node has acknowledged. Zero for the
-    /// controller's own lease.
+    /// How long ago the controller sent the newest Raft message that the requesting node has acknowledged. Zero if the
+    /// controller requests a lease for itself.
     pub heard_age: Duration,
 }
 
-/// Whether the controller may grant the lease. `is_being_fenced` is true if the controller has begun to fence the
-/// requesting node.
+/// Whether the controller may grant a node the lease that lets the node act as a partition leader.
+///
+/// Set `is_being_fenced` if the controller has begun to fence that node.
 pub fn may_grant(
     image: &Image,
     times: Times,

@@ -5,13 +5,15 @@ use std::time::Duration;
 /// Maximum number of pending requests. Further requests are answered with
 /// [`highwater_metadata::request::Why::TimedOut`], on which clients retry.
 pub const REQUESTS_MAX: usize = 4096;
-/// Maximum number of topics, partitions or resources in one request. Further ones are refused.
+/// Maximum number of topics, partitions or resources in one request. The excess items get an error. A request that
+/// changes too many users or ACLs fails as a whole.
 pub const ITEMS_MAX: usize = 10_000;
 /// Maximum number of partitions that one request may create, summed over its topics. A topic that would exceed the
 /// limit is refused.
 pub const PARTITIONS_PER_REQUEST_MAX: usize = 10_000;
-/// Size limit for batching commands into one metadata log entry, in bytes. A longer entry would hold up the Raft
-/// heartbeats. A single group change may exceed this limit.
+/// Soft limit on the size of a metadata log entry, in bytes. Larger entries would delay Raft heartbeats.
+///
+/// The limit is soft because the state of a single consumer group may be larger.
 pub const ENTRY_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of partitions changed by one metadata log entry. This keeps the time to apply an entry within a few
 /// milliseconds.
@@ -29,8 +31,9 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub const KEEP_RETRY: Duration = Duration::from_secs(1);
 /// Grace period after the shutdown deadline. A shard that is still running after this period is reported as late.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
-/// The timeout for stopping the shards is counted down in steps of this length. If the process is suspended, the pause
-/// uses up only one step of the timeout, however long the pause is.
+/// Length of each timer in the wait for the shards to stop.
+///
+/// The wait uses many short timers, so that suspending the process cannot use up the whole shutdown timeout.
 pub const STOP_STEP: Duration = Duration::from_millis(100);
 /// How long requests wait while the metadata log has no leader. This is enough for about two elections. After that,
 /// requests are refused until a leader is elected.
@@ -40,20 +43,23 @@ pub const LEADER_WAIT: Duration = Duration::from_secs(4);
 pub const RETRY_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff after a failed proposal.
 pub const RETRY_MAX: Duration = Duration::from_secs(5);
-/// A metadata log entry is delayed to batch more requests only if the previous entry held at least this many requests
-/// (see `core/gather.rs`).
+/// Number of requests per metadata log entry at which batching delays begin. After an entry with at least this many
+/// requests, the next entry may wait briefly for more (see `core/gather.rs`).
 pub const GATHER_MIN: usize = 8;
 /// Once this many requests are queued, the next entry is proposed without a batching delay.
 pub const GATHER_ENOUGH: usize = 256;
 /// Maximum time by which a metadata log entry is delayed to batch more requests.
 pub const GATHER_MAX: Duration = Duration::from_millis(1);
-/// Maximum number of metadata log entries that are proposed without a batching delay after such a delay has timed out.
-/// The number starts at one and doubles with each timeout in a row.
+/// Maximum number of metadata log entries that skip the batching delay after a delay has timed out.
+///
+/// Consecutive timeouts turn the delay off for 1, 2, 4, … entries, up to this limit.
 pub const GATHER_SKIPS_MAX: u32 = 1024;
 /// Maximum number of metadata deltas in flight to the shards. Further changes are merged into one delta.
 pub const DELTAS_MAX: usize = 16;
-/// Maximum number of local partitions with changes not yet sent to the shards. At the limit, new requests stay queued
-/// instead of being proposed to the metadata log.
+/// Maximum backlog of metadata changes to send to this node's shards, counted in partitions.
+///
+/// A full backlog causes backpressure: the node stops proposing client requests to the metadata log, and leaves them
+/// queued.
 pub const CHANGES_WAITING_MAX: usize = 10_000;
 /// How long a stopping node waits for other nodes to take over its leaderships.
 pub const LEAVE_MAX: Duration = Duration::from_secs(5);

@@ -3,19 +3,21 @@
 //! - *Hints*: reports from the gossip protocol, for example that a node has died.
 //! - *Silence*: the time since the Raft leader's last contact with a node.
 //!
-//! This module runs on the Raft leader's control core and is pure. Neither hints nor silence are authoritative: only a
-//! committed entry fences a node, and a fenced node that is alive unfences itself.
+//! This module runs on the Raft leader's control core and is pure. It only proposes to fence a node, which takes effect
+//! once the log entry commits. A fenced node that is alive unfences itself.
 //!
 //! 1. A node that is silent for [`SILENCE_MAX`] is fenced, regardless of gossip.
-//! 2. A node that gossip reports dead is fenced once it has also been silent for the minimum election timeout. The
-//!    report alone is not enough, because the network may be blocking only gossip. The fenced node's lease may not have
-//!    expired yet; [`super::lease`] explains why this is safe.
+//! 2. A node that gossip reports dead is fenced after a shorter silence: the minimum election timeout. The report alone
+//!    is not enough, because the network may be blocking only gossip.
 //! 3. A node that announces that it is leaving is fenced without delay.
 //! 4. A hint concerns one incarnation (one run) of a node. It is ignored once a later incarnation has registered.
-//! 5. If a fenced node comes back without having restarted, the fence was a false positive. Each false positive doubles
-//!    the silence that rule 2 requires, up to the limit in rule 1. Each [`CALM`] period without a fence undoes one
-//!    doubling.
+//! 5. The timeout of rule 2 doubles each time that rule fences the node, up to the timeout of rule 1. This protects a
+//!    live node from repeated false reports. The timeout halves for each [`CALM`] period in which the node is not
+//!    fenced again. A restart of the node resets the timeout.
 //! 6. No node is fenced twice within [`FENCE_AGAIN`], so that it does not flap between fenced and unfenced.
+//!
+//! A node may be fenced while its partition leadership lease is still valid. [`super::lease`] explains why this is
+//! safe.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,14 +27,18 @@ use highwater_shards::time::Instant;
 
 use highwater_metadata::image::{Image, Incarnation};
 
-/// A node is fenced once the Raft leader has not heard from it for this long. No gossip hint is needed.
+/// How long a node may be out of contact with the Raft leader before it is fenced. The timeout applies even if no other
+/// node reports the node dead. A long election timeout extends this time.
 pub const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// A silent node is fenced without a gossip hint after `SILENCE_FACTOR` times the minimum election timeout, or after
-/// [`SILENCE_MAX`] if that is longer.
+/// Timeout for fencing an unresponsive node, as a multiple of the minimum election timeout. The resulting timeout is
+/// never shorter than [`SILENCE_MAX`].
 const SILENCE_FACTOR: u32 = 4;
-/// Minimum time between two fences of one node.
+/// Minimum time after fencing a node before the controller may fence the same node again.
 pub const FENCE_AGAIN: Duration = Duration::from_secs(5);
-/// A node's count of false-positive fences drops by one for each period of this length without a fence.
+/// Decay interval of a node's failure detection timeout.
+///
+/// The timeout doubles whenever gossip gets the node fenced. It halves for each such interval since the node was last
+/// fenced.
 pub const CALM: Duration = Duration::from_secs(60);
 /// Maximum number of nodes that the failure detector tracks. The gossip protocol has the same limit.
 const NODES_MAX: usize = highwater_gossip::MEMBERS_MAX;
@@ -42,7 +48,7 @@ const NODES_MAX: usize = highwater_gossip::MEMBERS_MAX;
 pub struct Hint {
     /// The node that the hint is about.
     pub node: NodeId,
-    /// The incarnation that the hint is about.
+    /// The run of the node that this gossip report refers to. Each restart begins a new incarnation.
     pub incarnation: Incarnation,
     /// What gossip reports about the node.
     pub sign: Sign,
@@ -71,15 +77,15 @@ pub enum Sign {
 pub struct Heard {
     /// Minimum election timeout of the metadata log.
     pub patience: Duration,
-    /// `(node, time since the leader's last contact)` for each member of the metadata log.
+    /// For each Raft member, how long the Raft leader has had no contact with that member.
     pub silent: Vec<(NodeId, Duration)>,
 }
 
 /// Why a node is to be fenced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
-    /// The Raft leader has had no contact with the node for this long. That is long enough to fence the node without a
-    /// hint from gossip.
+    /// The node has been out of contact with the Raft leader for too long. The value is the time since the last
+    /// contact.
     Silent(Duration),
     /// Gossip reports the node dead, and the Raft leader has had no contact with it for this long.
     Died(Duration),
@@ -118,10 +124,13 @@ struct Known {
     gone: Option<Gone>,
     /// Time at which the node was last fenced.
     fenced_at: Option<Instant>,
-    /// Number of times this incarnation was fenced because gossip reported it dead. The count decays over time; this is
-    /// its value at `fenced_at`.
+    /// How often gossip has got this node fenced since the node last restarted. Each count doubles the timeout before
+    /// the next report of its death takes effect.
+    ///
+    /// The count decays over time. This field holds its value at `fenced_at`.
     returns: u32,
-    /// Earliest time at which the node may be fenced again. A failed fencing proposal resets this to `None`.
+    /// The earliest time at which the node may be fenced again; `None` means any time. This cooldown keeps a node from
+    /// flapping between fenced and unfenced.
     not_before: Option<Instant>,
 }
 
@@ -152,7 +161,8 @@ impl Liveness {
         };
     }
 
-    /// Recomputes which nodes the controller should fence. `me` is this node, which is never chosen.
+    /// Recomputes which nodes the controller should fence. `heard` gives the time since the controller's last contact
+    /// with each node. The controller never fences itself (`me`).
     pub fn on_heard(&mut self, now: Instant, heard: &Heard, image: &Image, me: NodeId) {
         self.decided.clear();
         self.nodes.retain(|node, known| image.nodes.contains_key(node) || known.gone.is_none());
@@ -168,8 +178,9 @@ impl Liveness {
         }
     }
 
-    /// Removes and returns the nodes to fence with the next proposal, and records each fence in the node's history.
-    /// Until this call, [`Self::on_heard`] may still revoke a decision, so no fence is recorded earlier.
+    /// Removes and returns the nodes that the controller should fence next. Each node is recorded as fenced at `now`.
+    ///
+    /// Until this call, [`Self::on_heard`] can still take a node off the list.
     pub fn take_decided(&mut self, now: Instant) -> Vec<(NodeId, Reason)> {
         for (node, reason) in &self.decided {
             let known = self.nodes.get_mut(node).expect("who is decided on is known");
@@ -188,7 +199,9 @@ impl Liveness {
         self.decided.iter().any(|(decided, _)| *decided == node)
     }
 
-    /// Handles a failed fencing proposal. Clears every node's `FENCE_AGAIN` cooldown, so that the retry need not wait.
+    /// Handles a failed proposal to fence nodes, so that the controller can retry without a cooldown.
+    ///
+    /// This clears the cooldowns of all nodes, because the proposal's nodes are not tracked.
     pub fn on_failed(&mut self) {
         self.nodes.values_mut().for_each(|known| known.not_before = None);
     }
@@ -222,8 +235,7 @@ impl Known {
         }
     }
 
-    /// Returns how many times the node was fenced because gossip reported it dead. The count drops by one for each
-    /// `CALM` period since the last fence.
+    /// Returns how often gossip has got this node fenced, less one for each [`CALM`] period since the last fence.
     fn returns_at(&self, now: Instant) -> u32 {
         let Some(at) = self.fenced_at else { return self.returns };
         let calm = now.since(at).as_nanos() / CALM.as_nanos();

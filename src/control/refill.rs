@@ -1,18 +1,20 @@
-//! Reassigns the replicas of dead nodes that were removed from the cluster. This module also adds replicas to the
-//! internal topics as nodes join.
+//! Moves replicas off dead nodes that were removed from the Raft group. This module also adds replicas to the internal
+//! topics as nodes join.
 //!
 //! This module runs on the Raft leader's control core and is pure. All decisions derive from the metadata image and the
 //! Raft membership, so a new controller continues where the last one stopped.
 //!
-//! When a dead node is removed, it stays in the metadata as a fenced node and keeps its replicas at first. Its
-//! partitions therefore keep their replication factor and count as under-replicated. Each replica is reassigned as soon
-//! as another node can take it, by the same placement rules as for new partitions. Once the removed node has no
-//! replicas left, it is deleted from the metadata.
+//! A dead node is removed in three steps:
 //!
-//! A node keeps its replicas if it has lost its disk and is expected to rejoin with a new one.
+//! 1. The node leaves the Raft group, but stays in the metadata as a fenced node. Its partitions keep their replication
+//!    factor and count as under-replicated.
+//! 2. Each replica moves as soon as another node can take it, by the placement rules for new partitions.
+//! 3. Once the node has no replicas left, it is deleted from the metadata.
 //!
-//! An internal topic has too few replicas if it was created while the cluster was still small. This module pretends
-//! that each missing replica is on a removed node with a placeholder id. The same reassignment then adds the replica.
+//! Steps 2 and 3 are skipped for a node that is expected to rejoin with a new disk.
+//!
+//! An internal topic has too few replicas if it was created while the cluster was small. Step 2 adds the missing
+//! replicas too, by treating each as a replica on a removed node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,8 +43,10 @@ pub struct Refill {
 }
 
 impl Refill {
-    /// Recomputes which nodes were removed and which can take replicas. If either set changed, restarts the scan of all
-    /// partitions. `members` are the nodes in the metadata log's Raft group.
+    /// Updates which nodes were removed from the cluster and which can take their replicas. Any change restarts the
+    /// scan for replicas to reassign.
+    ///
+    /// `members` lists the current Raft members.
     pub fn look(&mut self, members: impl Iterator<Item = NodeId>, image: &Image) {
         let members: BTreeSet<NodeId> = members.collect();
         let nodes = || image.nodes.values();
@@ -82,9 +86,13 @@ impl Refill {
         self.gone.iter().copied().find(|node| image.nodes.contains_key(node) && !holds(node))
     }
 
-    /// Returns a command that makes the next changes, or `None` if this call found nothing to change. The command takes
-    /// at most `bytes_max` bytes. Later calls return the remaining changes; [`Self::is_due`] says whether to call
-    /// again.
+    /// Returns the next metadata command for replacing removed nodes, or `None` if this call finds none. The command
+    /// does one of two things:
+    ///
+    /// - It reassigns replicas to other nodes. The size of this command is at most `bytes_max` bytes.
+    /// - It deletes a removed node from the metadata, once the node has no replicas left.
+    ///
+    /// Call this method again while [`Self::is_due`] is true.
     pub fn next(&mut self, image: &Image, placement: &Placement, bytes_max: usize) -> Option<Command> {
         if let Some(node) = self.emptied(image) {
             return Some(Command::RemoveNode { node, force: false });

@@ -20,7 +20,7 @@ pub struct Review {
 }
 
 impl Review {
-    /// Schedules a pass over all partitions.
+    /// Starts a new scan of all topics for partitions that are not led by their preferred replica.
     pub fn restart(&mut self) {
         self.next = Some(TopicId::default());
     }
@@ -33,9 +33,11 @@ impl Review {
         self.next.is_some()
     }
 
-    /// Continues the scan, and returns a command of at most `bytes_max` bytes. The command elects preferred leaders or
-    /// cancels a reassignment. Returns `None` if this call found nothing that fits. [`Self::is_due`] reports whether to
-    /// call again.
+    /// Continues the controller's scan of all partitions, and returns the next metadata command. The command either
+    /// elects preferred leaders or cancels a reassignment that can never complete.
+    ///
+    /// The command takes at most `bytes_max` bytes. Returns `None` if no change is needed, or if not even one change
+    /// fits. Call this method again while [`Self::is_due`] is true.
     pub fn next(&mut self, image: &Image, bytes_max: usize) -> Option<Command> {
         const TOPIC_BYTES: usize = 22;
         const INDEX_BYTES: usize = 5;

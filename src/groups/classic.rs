@@ -20,8 +20,10 @@ use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 /// The default lower limit on a member's session timeout.
 pub const SESSION_MIN: Duration = Duration::from_secs(6);
 const SESSION_MAX: Duration = Duration::from_secs(30 * 60);
-/// The minimum rebalance timeout. It prevents a busy loop: while a group has only static members and none has rejoined,
-/// the rebalance timer restarts each time it expires.
+/// Minimum rebalance timeout of a group.
+///
+/// If only absent static members remain, the rebalance repeats after every timeout. A timeout of zero would make this a
+/// busy loop.
 const REBALANCE_MIN: Duration = Duration::from_millis(10);
 /// Bytes budgeted per member in the metadata log, excluding its subscription and assignment.
 const MEMBER_BYTES: usize = 400;
@@ -53,11 +55,12 @@ pub struct Group {
 enum Phase {
     #[default]
     Empty,
-    /// The group waits for members to join, up to the deadline `until`.
+    /// The group waits for members to join, until the deadline `until`.
     ///
-    /// In the first rebalance of an empty group, the deadline is extended if a new member joined during the wait
-    /// (`has_newcomer`). The field `first` holds the time that is left for such extensions. It is `None` in all other
-    /// rebalances.
+    /// An empty group's first rebalance extends the deadline while new members keep arriving:
+    ///
+    /// - `first`: the remaining time budget for extensions; `None` in other rebalances.
+    /// - `has_newcomer`: whether a new member has joined since the deadline was set.
     Joining {
         until: Instant,
         first: Option<Duration>,
@@ -165,7 +168,8 @@ impl Group {
         Self { since_ms, ..Self::default() }
     }
 
-    /// Creates a group converted from the consumer protocol. All members must rejoin.
+    /// Creates the classic group that replaces a consumer-protocol (KIP-848) group. `from` is the old group's state,
+    /// already translated to the classic format. All members must rejoin.
     pub fn converted(cx: &mut Cx<'_>, from: &ClassicGroup) -> Self {
         let mut group = Self::restored(cx.now, from);
         // Without a leader, the stored group tells the next coordinator that the rebalance is still due.
@@ -174,7 +178,8 @@ impl Group {
         group
     }
 
-    /// Returns the group with its members' current subscriptions, for conversion to the consumer protocol.
+    /// Returns a snapshot of this classic group, for converting it to a KIP-848 consumer group. The snapshot has each
+    /// member's current subscription.
     pub fn to_convert(&self) -> ClassicGroup {
         let protocol = self.select_protocol();
         let mut stored = self.to_stored();
@@ -718,7 +723,7 @@ impl Group {
         silent
     }
 
-    /// Returns the next group state to store in the metadata log.
+    /// Returns the oldest state of this group that still waits to be stored in the metadata log.
     pub fn to_store(&self) -> Option<&ClassicGroup> {
         self.stores.front().map(|(stored, _)| stored)
     }

@@ -254,7 +254,7 @@ impl Group {
         }
     }
 
-    /// Marks the update from [`Self::to_store`] as in flight.
+    /// Notes that the group's next state change is now being written to the metadata log.
     pub fn on_storing(&mut self) {
         if let Self::Consumer(group) = self {
             group.on_storing();

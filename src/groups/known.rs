@@ -17,17 +17,19 @@ pub struct Known {
     pub offsets: Offsets,
     /// Whether a metadata log proposal with this group's state is in flight.
     pub is_storing: bool,
-    /// Whether the group changed protocol after the in-flight proposal was made.
+    /// Whether the group switched between the classic and KIP-848 protocols during the current write to the metadata
+    /// log.
     was_converted: bool,
-    /// The replies that must wait until the group's next metadata log proposal commits. They move to `after_storing`
-    /// once that proposal is in flight.
+    /// Replies to send after the group's next write to the metadata log commits. That write has not started yet.
     pub after_store: Vec<(AskId, GroupReply)>,
+    /// Replies to send after the write that is in flight commits.
     after_storing: Vec<(AskId, GroupReply)>,
     /// Whether the group is being removed: first its offsets, then its state in the metadata log.
     pub is_going: bool,
-    /// Whether the first step of the removal is done: the group's offsets are deleted.
+    /// Whether the first step of deleting the group is done: its offsets are gone. The second step removes the group
+    /// from the metadata log.
     pub is_emptied: bool,
-    /// The pending requests to delete the group, each with the group's index in that request.
+    /// The pending DeleteGroups requests for this group, as `(request id, position of this group in the request)`.
     pub removed_by: Vec<(AskId, usize)>,
 }
 
@@ -36,12 +38,12 @@ impl Known {
         Self { no, group, offsets, ..Self::default() }
     }
 
-    /// Returns the next update to store in the metadata log.
+    /// Returns the next change to this consumer group that must be written to the metadata log, if any.
     pub fn update(&self) -> Option<GroupUpdate> {
         if self.is_going { self.is_emptied.then_some(GroupUpdate::Remove) } else { self.group.to_store() }
     }
 
-    /// Records that the update from [`Self::update`] has been proposed to the metadata log.
+    /// Marks the group's pending state change as proposed to the metadata log.
     pub fn on_storing(&mut self) {
         self.is_storing = true;
         if !self.is_going {
@@ -55,8 +57,11 @@ impl Known {
         self.was_converted |= self.is_storing;
     }
 
-    /// Completes the in-flight proposal and releases the replies that waited for it. Returns whether the caller must
-    /// pass `result` on to `self.group`. This is `false` if the group has changed protocol since the proposal.
+    /// Handles the result of writing the group's state to the metadata log. Replies that waited for the write are moved
+    /// to `replies`.
+    ///
+    /// Returns `true` if the caller must pass the result on to `self.group`. The only exception is a group that
+    /// switched between the classic and KIP-848 protocols during the write.
     pub fn on_stored(
         &mut self,
         result: Result<(), GroupError>,
@@ -73,7 +78,7 @@ impl Known {
         !std::mem::take(&mut self.was_converted)
     }
 
-    /// Handles a proposal that stored nothing. The group's state must be proposed again.
+    /// Handles a write to the metadata log that stored nothing. The caller must retry the write.
     pub fn on_store_failed(&mut self) {
         self.is_storing = false;
         if !std::mem::take(&mut self.was_converted) {

@@ -28,8 +28,8 @@ pub struct Kept {
 }
 
 impl Kept {
-    /// Whether the offset belongs to the current topic named `topic`, rather than to a deleted topic of that name.
-    /// Returns `true` if the offset has no topic id.
+    /// Whether this committed offset still applies, meaning that its topic has not been deleted or recreated. An offset
+    /// that was stored without a topic id always applies.
     pub fn is_current(&self, image: &Image, topic: &str) -> bool {
         self.topic_id.is_none_or(|id| image.topic(topic).is_some_and(|topic| topic.id == id))
     }

@@ -1,12 +1,13 @@
-//! Loads and appends the records of a "slot": an internal topic's partition whose leader is this node.
+//! Reads and writes a "slot": a partition of `__consumer_offsets` or `__transaction_state` that this node leads. The
+//! group and transaction coordinators keep their state in slots. This module is pure.
 //!
-//! This module is pure. A newly elected leader loads the partition up to the high watermark. The shard reports the high
-//! watermark only once it has reached the first offset of the new leader epoch. The load therefore includes every
-//! record that earlier leaders committed.
+//! A new leader first loads the partition up to the high watermark. That offset is available only once it has reached
+//! the new leader epoch. The load therefore includes every record that earlier leaders committed.
 //!
-//! From then on, the coordinator's in-memory state matches the log. The slot reads the log again in two cases:
-//! - An append has an unknown outcome, so its records may be in the log.
-//! - An append was transactional. Only the shard knows which transaction markers are duplicates.
+//! After the load, the log is read again only to learn what an append wrote:
+//!
+//! - An append with an unknown outcome may or may not have reached the log.
+//! - A transactional append may have had duplicate transaction markers dropped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use super::record::{APPEND_BYTES_MAX, Logged, Record, batches, replay};
 
 /// Backoff before a failed operation is retried.
 const RETRY: Duration = Duration::from_millis(50);
-/// How long an append may wait for the other replicas.
+/// Timeout for replicating a coordinator's write to `__consumer_offsets` or `__transaction_state`.
 const APPEND_MAX: Duration = Duration::from_secs(5);
 const READ_BYTES: u32 = 1024 * 1024;
 
@@ -45,18 +46,19 @@ impl<W> Commit<W> {
 /// The role of a [`Commit`] in a producer's transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Txn {
-    /// The changes belong to the producer's open transaction. The transaction coordinator has confirmed that this
-    /// partition is part of the transaction, and the `Stamp` is the logical time of that confirmation.
+    /// The appended records belong to the producer's open transaction.
+    ///
+    /// The `Stamp` is the logical time at which the transaction coordinator verified that the transaction was open.
     Pending(Producer, Stamp),
-    /// This `Commit` ends the transaction with a commit or abort marker. It has no changes.
+    /// The append ends the transaction. It writes only a commit or abort marker, and no other records.
     End(Ending),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// The slot is looking up the log start offset.
+    /// A lookup of the partition's log start offset is pending.
     Beginning,
-    /// The slot is looking up the high watermark. It will then read the log up to that offset.
+    /// The partition's high watermark is being looked up, to learn how far to read the log.
     Looking,
     Reading {
         end: Offset,
@@ -75,11 +77,13 @@ pub struct Slot<W, R = Change> {
     asked: Option<u64>,
     retry_at: Instant,
     waiting: Vec<Commit<W, R>>,
-    /// The commits that are being appended, or that are being read back from the log after their append.
+    /// The writes that are being appended to the partition.
+    ///
+    /// A transactional write stays here until it has been read back from the log.
     appending: Vec<Commit<W, R>>,
     /// Whether the initial load of the partition has completed.
     was_read: bool,
-    /// The number of completed commits, successful or not.
+    /// Number of writes to this partition that have finished, including failed writes.
     pub ended: u64,
 }
 
@@ -87,16 +91,18 @@ pub struct Slot<W, R = Change> {
 #[derive(Debug)]
 pub enum Heard<W, R> {
     Nothing,
-    /// The slot has read `changes` from the log. `is_first` is true if this read finishes the slot's initial load.
+    /// Records were read from the partition's log. `is_first` is set only once: when the reads first catch up with the
+    /// log.
     Read {
         changes: Vec<Logged<R>>,
         is_first: bool,
-        /// Transactional commits that were appended and then had to be read back from the log. They are complete once
-        /// the coordinator has applied `changes`.
+        /// The transactional writes that have now been read back from the log. First apply `changes`, then reply to
+        /// these writes.
         read_back: Vec<Commit<W, R>>,
     },
     Appended(Vec<Commit<W, R>>),
-    /// The append failed. If the commits may have reached the log anyway, the slot reads the log to catch up.
+    /// These writes failed. If their records may still have reached the log, the next step is to read the log and
+    /// check.
     Failed(Vec<Commit<W, R>>),
 }
 
@@ -138,8 +144,9 @@ impl<W, R: Record> Slot<W, R> {
         std::mem::take(&mut self.appending).into_iter().chain(std::mem::take(&mut self.waiting))
     }
 
-    /// Removes and returns all pending commits, and counts them as completed in `ended`. Does nothing while a shard
-    /// operation is in flight.
+    /// Gives up on the pending writes and returns them, so that the caller can fail them.
+    ///
+    /// If an operation is in flight on the partition, this does nothing and returns an empty list.
     pub fn abandon(&mut self) -> Vec<Commit<W, R>> {
         if self.asked.is_some() {
             return Vec::new();
@@ -243,6 +250,7 @@ impl<W, R: Record> Slot<W, R> {
                 self.read_up_to(end, changes)
             }
             (Phase::Ready, Answer::Appended(Ok(_))) if self.appending[0].txn.is_some() => {
+                // Read the writes back, because only the log shows which transaction markers were written.
                 self.phase = Phase::Looking;
                 Heard::Nothing
             }
@@ -293,7 +301,8 @@ impl<W, R: Record> Slot<W, R> {
 }
 
 impl<W> Slot<W> {
-    /// Returns the value that [`Self::ended`] will have once all of `group`'s currently pending commits have completed.
+    /// Returns the value that the write counter [`Self::ended`] will have once the group's pending offset commits have
+    /// finished.
     pub fn ends_of(&self, group: &str) -> u64 {
         let pending = self.appending.iter().chain(&self.waiting);
         let last = (1..).zip(pending).filter(|(_, commit)| commit.group() == group).last();
@@ -318,11 +327,13 @@ pub fn led_by(
     led.map(|(index, state)| (index, (topic.partition_id(index), state.leader_epoch))).collect()
 }
 
-/// The exclusive upper bound on a slot's partition index. Each shard operation has a number that encodes the index:
-/// `number = sequence * SLOT_NUMBERS + partition index`.
+/// Multiplier that packs a partition index into the id of a coordinator's read or append:
+/// `id = sequence * SLOT_NUMBERS + partition index`.
+///
+/// The index routes the response, and must be below this value.
 pub const SLOT_NUMBERS: u64 = 1 << 20;
 
-/// Extracts the partition index from the `number` of a shard operation.
+/// Extracts the partition index from the id of a coordinator's read or append.
 pub fn index_of(number: u64) -> PartitionIndex {
     PartitionIndex(u32::try_from(number % SLOT_NUMBERS).expect("it is below that"))
 }

@@ -29,8 +29,8 @@ impl Uncommitted {
         writers.push((producer, new));
     }
 
-    /// Drops the uncommitted offsets that `change` supersedes: those for the same group and partition. `change` must be
-    /// non-transactional, and later in the log than those offsets.
+    /// Handles a non-transactional offset commit. Any offset that an open transaction wrote earlier for the same group
+    /// and partition is dropped. `change` must be later in the log than those offsets.
     pub fn supersede(&mut self, change: &Change) {
         if let Some(offsets) = self.by_group.get_mut(&change.group) {
             offsets.remove(&(change.topic.clone(), change.partition));

@@ -1,4 +1,5 @@
-//! The result and error types of two public APIs: the engine and the Raft store. Any thread can wait for a result.
+//! The types that the engine and Raft store APIs return: errors, results, and a handle to wait for a result from any
+//! thread.
 
 #![cfg_attr(not(feature = "node"), expect(dead_code, reason = "a Raft store alone needs only a part"))]
 

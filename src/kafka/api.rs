@@ -59,8 +59,8 @@ macro_rules! apis {
 }
 
 apis! {
-    /// Versions 0 to 2 are refused. They are still advertised, because librdkafka compresses records only if the
-    /// broker lists these versions.
+    /// Produce works from version 3. Versions 0 to 2 are advertised but refused, because librdkafka compresses records
+    /// only if the broker lists them.
     Produce = 0, versions 0..=13, flexible from 9;
     Fetch = 1, versions 4..=18, flexible from 12;
     ListOffsets = 2, versions 1..=10, flexible from 6;
@@ -102,7 +102,8 @@ apis! {
     IncrementalAlterConfigs = 44, versions 0..=1, flexible from 1;
     AlterPartitionReassignments = 45, versions 0..=1, flexible from 0;
     ListPartitionReassignments = 46, versions 0..=0, flexible from 0;
-    /// The flexible encoding (KIP-482) is never used here: `flexible from` lies above the supported versions.
+    /// Version 0 is the only supported version, and does not use the flexible encoding (KIP-482). The first flexible
+    /// version is therefore given as 1.
     OffsetDelete = 47, versions 0..=0, flexible from 1;
     DescribeClientQuotas = 48, versions 0..=1, flexible from 1;
     AlterClientQuotas = 49, versions 0..=1, flexible from 1;
@@ -122,8 +123,8 @@ apis! {
 }
 
 impl ApiKey {
-    /// Pairs a version number with whether this API uses the flexible encoding in that version. It does not check that
-    /// this node supports the version.
+    /// Returns the `Version` for a version number of this API. The result also tells whether that version uses the
+    /// flexible encoding (KIP-482). The number is not checked against the supported versions.
     pub const fn version(self, number: i16) -> Version {
         Version { number, flexible: number >= self.flexible_from() }
     }

@@ -1,7 +1,9 @@
-//! Builds the response to an admin request that changes several topics or resources. An invalid change gets its error
-//! at once. The valid changes go to the control core, and its reply supplies their results.
+//! Builds the response to an admin request that changes several topics or resources.
 //!
-//! This module is pure and runs on the shard core that has the client's connection.
+//! Invalid changes fail at once. Valid changes wait for results from the control core, which is the thread that manages
+//! the metadata.
+//!
+//! This module is pure and runs on the thread that serves the client's connection.
 
 use std::collections::BTreeMap;
 
@@ -45,8 +47,7 @@ elements! {
 #[derive(Debug)]
 pub(super) struct Asking<E> {
     elements: Vec<E>,
-    /// Indices of the `elements` that still wait for a result, in the order in which the control core returns the
-    /// results.
+    /// Indexes of the `elements` that still await a result. The n-th result belongs to the n-th index.
     asked: Vec<usize>,
 }
 
@@ -55,9 +56,14 @@ impl<E: Element> Asking<E> {
         Self { elements: Vec::new(), asked: Vec::new() }
     }
 
-    /// Adds `element` to the response, and appends its requested change (`question`) to the list for the control core
-    /// (`questions`). If `question` is an error or the client is over its mutation quota, `element` gets an error and
-    /// nothing is appended.
+    /// Adds the response entry for one topic or resource.
+    ///
+    /// `question` is the result of validating the requested change:
+    ///
+    /// - `Ok`: the change is appended to `questions`, for the caller to submit.
+    /// - `Err`: the entry gets the error.
+    ///
+    /// If the client is over its mutation quota, a valid change is dropped and the entry gets a throttling error.
     pub fn put<Q>(
         &mut self,
         kafka: &mut Kafka,
@@ -84,8 +90,10 @@ impl<E: Element> Asking<E> {
         self.elements.push(element);
     }
 
-    /// Completes the response's elements, one per topic or resource, and returns them all. `results` holds the control
-    /// core's result for each pending element. `done` writes a successful result into its element.
+    /// Fills in the results of the submitted changes, and returns all entries of the response.
+    ///
+    /// - `results` has one result per submitted change, in order.
+    /// - `done` copies a successful result into its response entry.
     pub fn fill<T>(
         mut self,
         kafka: &mut Kafka,
@@ -104,7 +112,8 @@ impl<E: Element> Asking<E> {
         self.elements
     }
 
-    /// Returns the elements of a response that needs no reply from the control core. No element may be pending.
+    /// Returns the response's entries, one per topic or resource. Use this method only if no change was sent to the
+    /// control core, so that every entry is already complete.
     pub fn known(self) -> Vec<E> {
         assert!(self.asked.is_empty(), "what was asked is filled in by its answer");
         self.elements

@@ -55,7 +55,7 @@ struct Change {
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     changes: VecDeque<Change>,
-    /// Total size of the requests for these changes, in bytes.
+    /// Total size of the connection's in-flight metadata change requests, in bytes.
     bytes: usize,
 }
 

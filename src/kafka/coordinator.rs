@@ -49,13 +49,15 @@ pub(super) fn find(
     Ok(Step::Wait(request))
 }
 
-/// Returns the request that creates internal or auto-created topics.
+/// Returns a CreateTopics request for topics that the broker creates on demand, such as internal topics.
 pub(super) fn create(topics: Vec<NewTopic>) -> Request {
     Request::CreateTopics { topics, validate_only: false, timeout: CREATE_TIMEOUT }
 }
 
-/// Builds the FindCoordinator response from the metadata. If the internal topic still does not exist, the response has
-/// a retriable error.
+/// Builds the FindCoordinator response from the metadata.
+///
+/// A key's coordinator is the leader of the key's partition in `__consumer_offsets` or `__transaction_state`. If that
+/// topic does not exist yet, the response has a retriable error.
 pub(super) fn answer(
     kafka: &mut Kafka,
     image: &Image,

@@ -14,17 +14,21 @@ use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::ApiKey;
 
-/// A node counts as cut off this long after its leadership lease has expired. Most controller elections finish within
-/// this time.
+/// Grace period after the expiry of a node's partition leadership lease. When the period ends, the node considers
+/// itself cut off from the controller. Most controller elections finish within this time.
 pub(crate) const GRACE: Duration = Duration::from_secs(1);
-/// How long a cut-off node keeps answering a connection's lookups (Metadata and FindCoordinator requests), counted from
-/// the first lookup. Answering only the first would not be enough: librdkafka sends two requests for a single query.
+/// How long a node that has lost the controller keeps answering a connection's Metadata and FindCoordinator requests.
+/// The time starts at the first such request. After this time, another such request closes the connection, so that the
+/// client tries another node.
+///
+/// Answering only the first request would not be enough: librdkafka sends two requests for a single query.
 pub(crate) const BURST: Duration = Duration::from_millis(250);
 
-/// Tracks whether this node is cut off.
+/// Tracks whether this node has lost contact with the controller.
 #[derive(Debug, Default)]
 pub(crate) struct CutOff {
-    /// The node counts as cut off from this time on, unless its lease is renewed. `None` before the first lease.
+    /// The time from which the controller counts as unreachable, unless the node's leadership lease is renewed first.
+    /// `None` before the first lease.
     from: Option<Instant>,
     log: LogLimit,
 }
@@ -34,10 +38,10 @@ impl CutOff {
         self.from = Some(until + GRACE);
     }
 
-    /// Whether to close the connection to `peer` instead of answering its request.
+    /// Whether to close a client's connection, so that the client gets fresher metadata from another node.
     ///
-    /// `first_lookup` is the time of the connection's first Metadata or FindCoordinator request since the node lost
-    /// contact with the controller. The caller stores this time, and this method updates it.
+    /// This happens if the controller is unreachable and the client keeps sending Metadata or FindCoordinator requests.
+    /// `first_lookup` is per-connection state, in which this method notes when those requests began.
     pub fn sends_away(
         &mut self,
         now: Instant,

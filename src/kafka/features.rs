@@ -15,8 +15,9 @@ use super::messages::controller::{UpdatableFeatureResult, UpdateFeaturesRequest,
 
 const OWN: &str = "highwater.version";
 
-/// The Kafka features that this node reports. Each tuple holds the feature's name, its fixed level, and the level of
-/// `highwater.version` that it needs. A feature is reported as finalized once every node supports the needed level.
+/// The Kafka features whose level is constant, as `(name, level, required Highwater feature level)`.
+///
+/// Clients see a feature as finalized once all nodes support the required Highwater level.
 const FIXED: [(&str, i16, FeatureLevel); 4] = [
     ("eligible.leader.replicas.version", 1, FeatureLevel::FIRST),
     ("group.version", 1, FeatureLevel::GROUPS),

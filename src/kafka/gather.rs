@@ -45,7 +45,8 @@ pub(super) trait Gather: Call {
         true
     }
 
-    /// Returns the operation for the partition's shard, or `None` if the entry needs no operation.
+    /// Translates one partition of the request (`asked`) into the operation to send to the partition's shard. Returns
+    /// `None` if the partition can be answered without its shard.
     fn question(&self, at: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode>;
 
     /// Returns the response for one partition, with only its index filled in.
@@ -53,14 +54,15 @@ pub(super) trait Gather: Call {
 
     fn error_code(told: &mut Self::Item) -> &mut i16;
 
-    /// Writes the shard's reply (`answer`) into the response for its partition (`told`).
+    /// Copies the result of a shard's operation into the Kafka response. `answer` is the result, and `told` is the part
+    /// of the response that describes the partition.
     fn fill(told: &mut Self::Item, header: &Header, answer: Answer) -> Result<(), ErrorCode>;
 
     fn response(topics: impl Iterator<Item = (String, Vec<Self::Item>)>) -> Self::Response;
 }
 
-/// The context in which [`Gather::question`] chooses a partition's operation: the node's state, the request header and
-/// the partition's topic.
+/// The context that [`Gather::question`] gets for each partition of a request: the topic, the request header and the
+/// node's state.
 #[derive(Clone, Copy)]
 pub(super) struct Place<'a> {
     pub kafka: &'a Kafka,
@@ -72,8 +74,8 @@ pub(super) struct Place<'a> {
 /// A request that waits for the replies of shards, with the response so far.
 #[derive(Debug)]
 pub(super) struct Gathering<G: Gather> {
-    /// The request's topics in order, as `(name, partition count)`. The counts say how many entries of `told` belong to
-    /// each topic.
+    /// The request's topics in order, as `(name, partition count)`. The counts split the flat list of partition
+    /// responses into topics.
     topics: Vec<(String, usize)>,
     /// The responses for all partitions, in the order of the request.
     told: Vec<G::Item>,
@@ -110,8 +112,9 @@ impl<G: Gather> Gathering<G> {
         })
     }
 
-    /// Submits the operation for one partition to the shard that
-    /// owns it. The partition belongs to the last topic in `topics`.
+    /// Submits the operation for one partition of the request to the shard that owns the partition.
+    ///
+    /// The caller must already have pushed the partition's topic onto `self.topics`, as the last element.
     fn ask(
         &mut self,
         kafka: &Kafka,

@@ -40,8 +40,8 @@ pub(super) enum Waiting {
     Sync,
     Heartbeat,
     ConsumerHeartbeat,
-    /// A heartbeat is held back until its timer fires, so that heartbeats can be batched. The `GroupRequest` is then
-    /// sent to the coordinator, and the inner `Waiting` replaces this state.
+    /// A heartbeat that is delayed so that it can be batched with others. Holds the unsent request, and the variant
+    /// that replaces `Held` once the request is sent.
     Held(Box<(GroupRequest, Waiting)>),
     Leave(Vec<MemberIdentity>),
     /// An OffsetCommit, with its partial response. The coordinator's error code is copied to each partition that has
@@ -49,8 +49,8 @@ pub(super) enum Waiting {
     Commit(OffsetCommitResponse),
     /// An OffsetFetch. Each requested group is paired with the coordinator's reply, which is `None` until it arrives.
     Fetch(Vec<(OffsetFetchRequestGroup, Option<Fetched>)>),
-    /// An OffsetDelete, with its partial response. The coordinator's results are copied to the partitions that have
-    /// not already failed.
+    /// An OffsetDelete, with its unfinished response. The coordinator's reply fills in the response entries that have
+    /// no error yet.
     DeleteOffsets(OffsetDeleteResponse),
     List,
     Describe(DescribeGroupsRequest),
@@ -344,7 +344,9 @@ fn fetch(
     Ok(Step::Wait(Waiting::Fetch(groups)))
 }
 
-/// Handles the control core's reply to a request, or to the sub-request with index `part`.
+/// Handles the reply that a client's group request was waiting for.
+///
+/// An OffsetFetch gets one reply per group, and `part` is the group's position in the request.
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     image: &Image,

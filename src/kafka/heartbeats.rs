@@ -12,8 +12,8 @@ use highwater_shards::time::Instant;
 /// Maximum time that a heartbeat is held back to be batched with others. This is far below the minimum session timeout
 /// of 6 s.
 pub(super) const WINDOW: Duration = Duration::from_millis(25);
-/// Number of heartbeats that are sent without delay in each batching window. A shard that serves few group members
-/// stays below this number, and never delays a heartbeat.
+/// Number of heartbeats per 25 ms window that a shard forwards without delay. Further heartbeats are forwarded as one
+/// batch when the window ends.
 pub(super) const UNHELD_MAX: u32 = 4;
 
 /// Counts the heartbeats of all connections of one shard.
@@ -24,7 +24,8 @@ pub(super) struct Heartbeats {
 }
 
 impl Heartbeats {
-    /// Returns when to send the request to the coordinator; `None` means now.
+    /// Decides whether to delay a heartbeat for batching. Returns the time at which to forward the request to the
+    /// coordinator, or `None` to forward it now.
     pub fn hold_until(&mut self, now: Instant, request: &GroupRequest) -> Option<Instant> {
         match request {
             GroupRequest::Heartbeat(_) => {}

@@ -15,8 +15,8 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 use imbl::OrdMap;
 
-/// How long a stopped node stays listed in Metadata responses. This covers most restarts, without making clients retry
-/// a dead host for long.
+/// How long Metadata responses still name a node after it has stopped. Most restarts take less time, and a longer time
+/// would keep clients retrying a dead host.
 const NAMED_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]

@@ -1,8 +1,9 @@
-//! Produce: submits records to the shards that own their partitions, and answers when all of these shards have
-//! replied. It uses a dedicated codec instead of the tables in `messages`, so that records stay slices of the frame
-//! and nothing is allocated per record.
+//! Handles Produce requests. Each partition's records go to the shard that owns the partition. The response is sent
+//! when all of these shards have replied.
 //!
-//! This module is pure and runs on the shard core that has the client's connection.
+//! Produce has its own codec, so that records stay slices of the request buffer and nothing is allocated per record.
+//!
+//! This module does no I/O itself, and runs on the thread that serves the client's connection.
 
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ pub(super) struct Produce {
     header: Header,
     /// Whether the client expects no response (`acks=0`). An error then closes the connection.
     silent: bool,
-    /// The topics in the order of the request, each with its number of partitions. `partitions` has the same order.
+    /// The request's topics in order, as `(topic, partition count)`. The counts split the flat list in the next field
+    /// into topics.
     topics: Vec<(TopicKey, usize)>,
     partitions: Vec<Partition>,
     /// Number of partitions whose shards have not replied yet.

@@ -1,8 +1,7 @@
-//! This module handles AlterPartitionReassignments, ListPartitionReassignments and ElectLeaders. These requests
-//! reassign replicas and elect leaders on demand (KIP-455, KIP-460).
+//! Handles AlterPartitionReassignments, ListPartitionReassignments (KIP-455) and ElectLeaders (KIP-460).
 //!
-//! This module is pure and runs on the shard core that has the client's connection. The control core carries out the
-//! changes, partition by partition. Reassignments in progress are listed from the shard's copy of the metadata.
+//! This module is pure and runs on the shard core that has the client's connection. It passes changes to the control
+//! core, and lists reassignments from the shard's copy of the metadata.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +25,7 @@ use highwater_metadata::image::{Image, PartitionState, Topic};
 use highwater_metadata::request::{ElectionKind, PartitionRef, Reassignment, Refusal, Reply, Request, Why};
 use highwater_metadata::topic_name::NAME_LEN_MAX;
 
-/// A request that waits for the control core, with its partial response.
+/// The unfinished response to a reassignment or election request, kept until the metadata change has a result.
 #[derive(Debug)]
 pub(super) enum Waiting {
     Reassign {
@@ -45,8 +44,8 @@ pub(super) struct OfPartition {
     index: i32,
     error_code: i16,
     error_message: Option<String>,
-    /// Whether this entry stands for a topic instead of a partition. Such an entry makes the response list the topic
-    /// even if none of its partitions has a result.
+    /// Whether this entry stands for the topic itself instead of a partition. Such an entry makes the response list the
+    /// topic even if no partition has a result.
     is_heading: bool,
 }
 

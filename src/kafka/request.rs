@@ -49,9 +49,10 @@ pub struct KafkaConfig {
     pub fetch_bytes_max: u32,
     /// The largest `transaction.timeout.ms` that a producer may have.
     pub transaction_timeout_ms_max: u32,
-    /// Maximum number of queued requests per connection; exceeding it closes the connection. The shard normally stops
-    /// reading before the queue gets this long. Only a single read that contains very many requests can reach the
-    /// limit.
+    /// Maximum number of queued requests per connection. A connection that exceeds the limit is closed.
+    ///
+    /// The limit is rarely reached, because the shard stops reading from a connection with a backlog. It guards against
+    /// very many requests arriving in one socket read.
     pub waiting_frames_max: usize,
     /// Reading from a connection pauses while its queued requests exceed this many bytes. See
     /// [`highwater_shards::front::Front::in_flight`].
@@ -150,7 +151,7 @@ impl<W> Step<W> {
         }
     }
 
-    /// Boxes a waiting request's state, and wraps the box in the enum variant `variant`.
+    /// Converts the state inside `Step::Wait` to `variant(Box::new(state)).into()`. `Step::Answer` is unchanged.
     pub fn boxed<V, T: From<V>>(self, variant: fn(Box<W>) -> V) -> Step<T> {
         self.map(|state| variant(Box::new(state)).into())
     }
@@ -180,23 +181,25 @@ const PART_BITS: u32 = 20;
 const PART_MASK: u64 = (1 << PART_BITS) - 1;
 /// Mask for the request number in a [`Token`]. Request numbers wrap to 0 after this value.
 pub(super) const NUMBER_MASK: u64 = u64::MAX >> PART_BITS;
-/// This value in the low bits of a [`Token`] stands for the request as a whole. No partition's token can have it,
+/// The reserved partition position that marks a [`Token`] as belonging to a whole request.
+///
+/// A token's low bits normally hold a partition's position in the request. Real positions never reach this value,
 /// because a request has at most [`super::wire::ELEMENTS_MAX`] partitions.
 const WHOLE: u64 = PART_MASK;
-/// The token of the timer that ends throttling. Its low bits hold a reserved value, so it cannot collide with the token
-/// of a partition.
+/// The reserved timer id for the end of a connection's throttle time. It never collides with the ids that requests use.
 pub(super) const PAUSE_OVER: Token = Token(PART_MASK - 1);
-/// The token for the login timer, and for login requests to the control core.
+/// The reserved token for a connection's SASL login. The login timer and the credential checks both use this token.
 pub(super) const LOGIN: Token = Token(PART_MASK - 8);
 
 impl Header {
-    /// Returns the token for one part of this request, usually a partition. `part` is the part's position within the
-    /// request, not a partition's index in its topic.
+    /// Returns the token that matches an internal reply to one part of this request, usually a partition.
+    ///
+    /// `part` is the position within the request, not the partition index.
     pub fn token(&self, part: usize) -> Token {
         Token(self.number << PART_BITS | (part as u64 & PART_MASK))
     }
 
-    /// Returns the token for the request as a whole.
+    /// Returns the id that tags timers and replies for this entire request, as opposed to one of its partitions.
     pub fn whole(&self) -> Token {
         Token(self.number << PART_BITS | WHOLE)
     }

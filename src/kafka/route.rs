@@ -116,8 +116,8 @@ pub fn check_epoch(topic: &Topic, index: i32, current: Option<LeaderEpoch>) -> R
     }
 }
 
-/// Returns a partition's in-sync followers in `rack` (KIP-392). `this` is the partition's leader. If the leader itself
-/// is in `rack`, the list is empty.
+/// Returns a partition's in-sync followers in `rack` (KIP-392). Returns an empty list if the leader itself is in
+/// `rack`. The parameter `this` must be the leader's node id.
 pub fn followers_in(image: &Image, this: NodeId, partition: PartitionId, rack: &str) -> Vec<NodeId> {
     let is_there = |node: &NodeId| {
         image.nodes.get(node).is_some_and(|info| info.is_active() && info.rack.as_deref() == Some(rack))
@@ -139,7 +139,7 @@ const SHARDS_PER_NODE: i32 = 1024;
 #[derive(Clone, Copy, Debug)]
 pub struct Brokers<'i> {
     pub image: &'i Image,
-    /// This node's id. The metadata tells which shard owns a replica only for the replicas on this node.
+    /// The local node's id.
     pub this: NodeId,
 }
 
@@ -160,15 +160,19 @@ impl Brokers<'_> {
         by_node.into_iter().chain((0..).zip(by_core).map(move |(shard, at)| (shard_broker(id, shard), at)))
     }
 
-    /// Whether `node` has a listener with the same name as `listener`. Every node has the inter-node listener. A
-    /// node without named listeners has the default listener.
+    /// Whether `node` accepts connections on `listener`. This is true in any of these cases:
+    ///
+    /// - `listener` is the inter-node listener, which every node has.
+    /// - `listener` is the default listener, and `node` has no named listeners.
+    /// - `node` has a listener of the same name.
     pub fn listens(node: &NodeInfo, listener: &Listener) -> bool {
         *listener == listener::NODES
             || (node.listeners.is_empty() && listener.name == listener::DEFAULT.name)
             || node.listeners.iter().any(|named| named.name == listener.name)
     }
 
-    /// Returns the broker id that represents the whole node. With `routing: core`, this is the broker id of shard 0.
+    /// Returns the Kafka broker id of a node. If each of the node's shards appears as a separate broker, returns the id
+    /// of shard 0.
     pub fn id(&self, node: NodeId) -> i32 {
         match self.image.nodes.get(&node) {
             Some(info) if !info.shard_clients.is_empty() => shard_broker(node, 0),
@@ -187,7 +191,9 @@ impl Brokers<'_> {
         controller.or_else(other).map(|node| self.id(node))
     }
 
-    /// Returns the broker id for a node's replica of a partition.
+    /// Returns the broker id under which clients see `node`'s replica of `partition`.
+    ///
+    /// With `routing: core`, each shard of a node appears as its own broker, so the id depends on the partition.
     pub fn replica(&self, node: NodeId, partition: PartitionId) -> i32 {
         let shards = self.image.nodes.get(&node).map_or(0, |info| info.shard_clients.len());
         if shards == 0 {

@@ -69,8 +69,8 @@ pub struct Session {
     paused_until: Option<Instant>,
     /// Measures the client's usage against its quotas; `None` while the cluster has no quotas.
     meter: Option<Box<Meter>>,
-    /// The time of the client's first Metadata or FindCoordinator request since this node lost contact with the
-    /// controller (see `cut_off.rs`).
+    /// When this client began asking for metadata while the controller was unreachable. A client that keeps asking is
+    /// disconnected (see `cut_off.rs`). The value is ignored while the controller is reachable.
     first_lookup: Instant,
     /// Whether a request could not be decoded. Later requests do not start, and the connection is closed once all
     /// earlier requests are answered.
@@ -79,7 +79,8 @@ pub struct Session {
     closed: bool,
 }
 
-/// A request that waits for shards or for the control core. No other request starts until it is answered.
+/// A pending request that cannot be pipelined, unlike Produce and topic changes. Later requests on the same connection
+/// wait until it is answered.
 #[derive(Debug)]
 enum Other {
     Fetch(Box<Fetch>),
@@ -97,9 +98,9 @@ enum Other {
 
 /// The state of a request that has started but is not answered yet.
 enum Pending {
-    /// A request that changes metadata. Further changes can start before it is answered.
+    /// A request that changes topics, configs or quotas. One connection can have several of these in progress at once.
     Change(PendingChange),
-    /// Any other request. Nothing else starts before it is answered.
+    /// Any other request, such as Fetch or CreateAcls. Later requests on the connection wait until it is answered.
     Other(Other),
 }
 
@@ -164,8 +165,11 @@ impl Front for Kafka {
         self.cut_off.on_lease(until);
     }
 
-    /// Whether requests can be handled now. Requests wait while the cluster has nodes but none can serve clients. An
-    /// answer at that time would list no brokers, and some clients then take minutes to retry.
+    /// Whether client requests can be handled now.
+    ///
+    /// Requests wait while every registered node is unable to serve clients. A Metadata response would list no brokers,
+    /// which makes some clients wait minutes before retrying. If no node is registered, there is no cluster to wait
+    /// for, so requests do not wait.
     fn is_ready(&self, view: &Self::View) -> bool {
         view.nodes.is_empty() || Brokers { image: view, this: self.config.node }.controller().is_some()
     }
@@ -406,8 +410,8 @@ impl Kafka {
         }
     }
 
-    /// Starts a request. If the request cannot be fully decoded, the actions that it added to `cx` are discarded and
-    /// the connection is closed.
+    /// Decodes a client's request and begins to handle it. A malformed request closes the connection, and any actions
+    /// queued for that request are discarded.
     fn take_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: &Bytes) {
         if !session.login.admits(self, cx, frame) {
             return;
@@ -609,7 +613,8 @@ impl Kafka {
         }
     }
 
-    /// Sends the response to the request in `session.other`, if `answer` is `Some`.
+    /// Sends the response to the pending request in `session.other`, such as a waiting Fetch. Does nothing if `answer`
+    /// is `None`.
     fn answer_other(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, answer: Option<Parts>) {
         let Some(parts) = answer else { return };
         let Some((header, _)) = session.other.take() else { return };
@@ -618,7 +623,7 @@ impl Kafka {
 }
 
 impl Session {
-    /// Whether this request can start now. Otherwise it waits for the requests before it.
+    /// Returns `true` if the request in `frame` can start now, and `false` if the request must stay queued.
     fn can_take_up(&self, frame: &Bytes) -> bool {
         if self.ends || self.paused_until.is_some() || self.other.is_some() || !self.login.is_ready() {
             return false;
@@ -633,8 +638,7 @@ impl Session {
         }
     }
 
-    /// Group heartbeats are held back so that they reach the coordinator in batches. This method releases a held
-    /// heartbeat at once if another request is queued behind it.
+    /// Forwards a heartbeat that was delayed for batching, if later requests on the connection are waiting for it.
     fn release_heartbeat(&mut self, cx: &mut Cx<'_, Kafka>) {
         if let Some((header, Other::Group(request))) = &mut self.other
             && request.is_held()
@@ -655,7 +659,7 @@ impl Session {
         }
     }
 
-    /// Advances the sequence number `next`. Call this when a request starts.
+    /// Increments the connection's request sequence number, with wraparound. Call this when a request starts.
     fn count(&mut self) {
         self.next = (self.next + 1) & NUMBER_MASK;
     }

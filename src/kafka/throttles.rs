@@ -2,8 +2,8 @@
 //! list of throttled replicas.
 //!
 //! Leaders push records to followers, so a leader enforces both the leader rate and the follower rate. A follower's
-//! rate is split evenly among the leaders that send it throttled records. Each leader then splits its share evenly
-//! among the shards that send such records.
+//! rate is split evenly among the leader nodes, and then among each node's sending shards. For example, 12 MB/s from 2
+//! nodes with 3 sending shards each gives 2 MB/s per shard.
 //!
 //! This module does no I/O. It runs on each shard core when the metadata changes. Topics are scanned only while some
 //! node has a throttle rate.

@@ -1,8 +1,8 @@
 //! DescribeTopicPartitions (KIP-966): a paginated list of partitions and their eligible leader replicas.
 //!
-//! Only admin clients use this API. With `routing: core`, each shard appears as a broker, so a node has several broker
-//! ids. This API always names a node by the broker id of its shard 0, whichever shard holds the partition. The answer
-//! is therefore the same on every node, and the replica list after a reassignment matches the requested list.
+//! Only admin clients use this API. A node can be configured to show each of its shards as a separate broker. This API
+//! still names the node by one fixed broker id, that of shard 0. Every node therefore gives the same answer, and a tool
+//! that reassigns replicas reads back the ids that it sent.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 

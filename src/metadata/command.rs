@@ -90,7 +90,7 @@ pub enum Command {
     StopNode {
         /// The node that is shutting down.
         node: NodeId,
-        /// The node's registration epoch. The command is refused if the node has registered again since.
+        /// The node's registration epoch. The command is refused unless this is the node's current epoch.
         epoch: RegistrationEpoch,
     },
     /// Removes a node from the cluster. If the node still holds replicas, `force` is required, and the replicas are
@@ -128,24 +128,29 @@ pub enum Command {
     /// one replica set (a list of nodes) per partition. The sets take effect only when the same node proposes
     /// [`Command::CreateStaged`] or [`Command::GrowStaged`].
     Stage(Stage),
-    /// Creates a topic whose replica assignment was partly uploaded with [`Command::Stage`]. `topic` holds the replica
-    /// sets of the remaining partitions.
+    /// Creates a topic whose replica assignment is too large for one log entry. Earlier [`Command::Stage`] entries
+    /// carry the start of the assignment, and this command carries the rest.
     CreateStaged {
-        /// The node that staged the replica sets.
+        /// The node that proposes this topic. It has split the large replica assignment over several log entries.
         by: NodeId,
-        /// Expected number of staged replica sets. The command is refused on a mismatch.
+        /// Number of partitions whose replicas were sent ahead in earlier log entries. The topic is not created if a
+        /// different number arrived.
         staged: u32,
-        /// The topic to create. It lists only the replica sets that were not uploaded with `Stage`.
+        /// The topic to create. A large replica assignment is split over several log entries, and this field holds only
+        /// the last part.
         topic: CreateTopic,
     },
-    /// Adds partitions to a topic. Their replica assignment was partly uploaded with [`Command::Stage`], and `more`
-    /// holds the replica sets of the remaining partitions.
+    /// Adds partitions to a topic when their replica assignment is too large for one log entry. Earlier
+    /// [`Command::Stage`] entries carried the first part of the assignment. This command carries the rest.
     GrowStaged {
-        /// The node that staged the replica sets.
+        /// The node that proposes the new partitions. It has split their large replica assignment over several log
+        /// entries.
         by: NodeId,
-        /// Expected number of staged replica sets. The command is refused on a mismatch.
+        /// Number of partitions whose replicas were sent ahead in earlier log entries. No partitions are added if a
+        /// different number arrived.
         staged: u32,
-        /// The partitions to add. They list only the replica sets that were not uploaded with `Stage`.
+        /// The partitions to add. A large replica assignment is split over several log entries, and this field holds
+        /// only the last part.
         more: CreatePartitions,
     },
     /// Marks the disk of a node as lost, at an operator's request. If `returns` is set, the node may register again
@@ -177,8 +182,8 @@ pub enum Command {
         /// The node's complete list of listeners.
         listeners: Vec<Advertised>,
     },
-    /// Drains a node and moves its leaderships away, or undrains it and restores its preferred leaderships. This
-    /// requires [`FeatureLevel::DRAINING`].
+    /// Sets whether a node is drained. A drained node gets no new replicas, and leads only partitions that no other
+    /// replica can lead. Undraining restores the node's preferred leaderships. Requires [`FeatureLevel::DRAINING`].
     DrainNode {
         /// The node to change.
         node: NodeId,
@@ -297,12 +302,14 @@ pub struct NewReplicas {
 /// One part of a replica assignment that is too large for a single log entry. See [`Command::Stage`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Stage {
-    /// The proposing node, which can stage replica sets for only one topic at a time.
+    /// The node that proposes this part of a large replica assignment. Each node can send only one such assignment at a
+    /// time.
     pub by: NodeId,
     /// The topic that will be created or given more partitions.
     pub topic: TopicId,
-    /// Index of this part's first replica set within the whole assignment. It must equal the number of sets staged so
-    /// far, or be 0. The value 0 discards the sets staged so far.
+    /// Number of partitions in the earlier parts of this replica assignment, which is split over several log entries.
+    ///
+    /// 0 starts a new assignment, and discards any parts that the proposing node sent before.
     pub at: u32,
     /// The replica sets to append, one per partition, each with the preferred leader first.
     pub replicas: Vec<Vec<NodeId>>,

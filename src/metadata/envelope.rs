@@ -23,7 +23,8 @@ use serde::de::DeserializeOwned;
 const MAGIC: u16 = 0x4857;
 const HEADER_LEN: usize = 16;
 
-/// The kind of data in an envelope, and the current version of that kind.
+/// Identifies a serialization format by data type and version. Both are written to the header that precedes each
+/// serialized value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Schema {
     /// The name that error messages use for this kind of data.
@@ -60,7 +61,7 @@ pub enum EnvelopeError {
         /// The kind number in the header.
         found: u16,
     },
-    /// This release cannot read the body's schema version. Despite the variant's name, that version may be older.
+    /// The data has a schema version that this release cannot read. That version is either too new or too old.
     #[error("{what}: written by another version of Highwater (schema {found}, this one reads {known})")]
     Newer {
         /// Name of the kind of data that was expected.

@@ -30,8 +30,8 @@ pub struct Incarnation(pub u64);
 /// The random id of a data directory, generated when the directory is created. A node that restarts with a different
 /// disk id has lost its data.
 ///
-/// The disk id 0 is a wildcard: a node recorded with it may register with any disk. A node has this id if it registered
-/// before disk ids existed, or if its disk was declared lost and it is allowed to return with a new one.
+/// The value 0 is a wildcard that matches any disk. It marks nodes that registered before disk ids existed, and nodes
+/// that may replace a lost disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DiskId(pub u128);
@@ -65,7 +65,8 @@ impl FeatureLevel {
     pub const LOST_DISKS: Self = Self(2);
     /// At this level and above, the metadata log may hold consumer groups.
     pub const GROUPS: Self = Self(3);
-    /// At this level and above, partition logs may hold transactions, whose markers older releases cannot parse.
+    /// The cluster feature level that allows transactions. Older releases cannot parse transaction markers in partition
+    /// logs.
     pub const TRANSACTIONS: Self = Self(5);
     /// At this level and above, the metadata log may hold key-value pairs for applications that embed Highwater.
     pub const STORE: Self = Self(4);
@@ -75,7 +76,8 @@ impl FeatureLevel {
     pub const DRAINING: Self = Self(5);
     /// At this level and above, the metadata log may hold users and ACLs.
     pub const SECURITY: Self = Self(5);
-    /// At this level and above, topics may have all of Kafka's settings, and clients may have quotas.
+    /// The lowest cluster feature level that allows client quotas and the full set of Kafka's topic configs. Lower
+    /// levels allow only some topic configs and values.
     pub const KAFKA_SETTINGS: Self = Self(5);
     /// The highest level that this release can read and write.
     pub const HIGHEST: Self = Self(5);
@@ -159,8 +161,10 @@ pub struct NodeInfo {
     pub incarnation: Incarnation,
     /// The revision at which the node last registered, like Kafka's broker epoch.
     pub epoch: RegistrationEpoch,
-    /// The id of the node's data directory. If the disk is declared lost, this becomes [`DiskId::ANY`] (the node may
-    /// return with a new disk) or [`DiskId::NONE`] (the node may not return).
+    /// The id of the node's disk. If an operator declares the disk lost, the id becomes one of these values:
+    ///
+    /// - [`DiskId::ANY`]: the node may register again with a new disk.
+    /// - [`DiskId::NONE`]: the node may not register again.
     pub disk: DiskId,
     /// Whether the node may vote, lead partitions and hold replicas.
     pub capabilities: Capabilities,
@@ -171,11 +175,12 @@ pub struct NodeInfo {
     /// The address at which Kafka clients reach each shard. The list is empty unless the config sets `routing: core`,
     /// which presents every shard to clients as a separate broker.
     pub shard_clients: Vec<Endpoint>,
-    /// The node's named listeners. If there are none, clients reach the node only at `client` and `shard_clients`.
+    /// The node's named listeners for Kafka clients. If the list is empty, clients can use only the addresses in the
+    /// fields `client` and `shard_clients`.
     pub listeners: Vec<Advertised>,
     /// Address at which other nodes reach the node's control core.
     pub cluster: Endpoint,
-    /// The port on which each shard accepts connections from other nodes. The host is the same as in `cluster`.
+    /// The port on which each shard accepts connections from other nodes. All shards use the host in `self.cluster`.
     pub shard_peers: Vec<u16>,
     /// The highest feature level that the node supports.
     pub feature_level: FeatureLevel,
@@ -259,8 +264,8 @@ pub struct PartitionState {
     /// Eligible leader replicas (KIP-966), which can be elected when the ISR is empty. They are a subset of `replicas`,
     /// disjoint from `isr`.
     pub elr: Vec<NodeId>,
-    /// The node that was the leader when the ISR became empty, or the last in-sync replica if there was no leader then.
-    /// `None` while there is a leader.
+    /// The replica that led the partition before its ISR became empty. If there was no leader, this is the ISR's last
+    /// member, provided that it had only one. `None` while the partition has a leader.
     pub last_leader: Option<NodeId>,
     /// Whether the leader may lack acknowledged records, as after an unclean election. The flag is cleared when the
     /// leader first proposes an ISR.
@@ -354,10 +359,10 @@ impl Image {
         })
     }
 
-    /// Whether `self` and `other` hold the same replicated metadata.
+    /// Whether `self` and `other` hold the same replicated metadata, given that they did earlier.
     ///
-    /// `before.0` is an earlier version of `self`, and `before.1` is an earlier version of `other`. The two earlier
-    /// versions must hold the same replicated metadata, because topics that have not changed are not compared again.
+    /// `before` holds earlier copies of `self` and `other`, which must agree with each other. Topics that have not
+    /// changed since then are skipped.
     pub fn still_agrees_with(&self, other: &Self, before: (&Self, &Self)) -> bool {
         let rest = |image: &Self| Self {
             topics: OrdMap::new(),
@@ -395,22 +400,26 @@ impl Image {
         self.leaderless
     }
 
-    /// Returns the part of a large replica assignment that node `by` has uploaded ("staged") so far.
+    /// Returns the parts received so far of a replica assignment that is too large for one log entry. `by` is the
+    /// proposing node.
     pub fn staged(&self, by: NodeId) -> Option<&Arc<Staged>> {
         self.staged.get(&by)
     }
 
-    /// Stores the partial replica assignment that node `by` has uploaded, replacing its previous one.
+    /// Stores the parts received so far of a replica assignment that spans several log entries. This replaces any parts
+    /// stored for the proposing node, `by`.
     pub fn put_staged(&mut self, by: NodeId, staged: Staged) {
         self.staged.insert(by, Arc::new(staged));
     }
 
-    /// Removes and returns the replica sets that node `by` has staged, if any.
+    /// Removes and returns the parts received so far of a replica assignment that spans several log entries. `by` is
+    /// the proposing node.
     pub fn take_staged(&mut self, by: NodeId) -> Option<Arc<Staged>> {
         self.staged.remove(&by)
     }
 
-    /// Returns the partial replica assignments that nodes have uploaded, in node id order.
+    /// Returns the incomplete replica assignments, ordered by the node that proposes them. A large assignment spans
+    /// several log entries, and is incomplete until the last entry is applied.
     pub fn all_staged(&self) -> impl Iterator<Item = (NodeId, &Arc<Staged>)> {
         self.staged.iter().map(|(&by, staged)| (by, staged))
     }
@@ -471,7 +480,8 @@ impl Image {
         self.topics.insert(topic.id, Arc::new(topic));
     }
 
-    /// Removes and returns the topic, if it exists. Its partitions stay in this node's partition-to-shard mapping.
+    /// Removes and returns the topic, if it exists. This does not update the node-local mapping from partitions to
+    /// shards. The control core removes those entries separately, with `remove_local_shard`.
     pub fn remove_topic(&mut self, id: TopicId) -> Option<Arc<Topic>> {
         let topic = self.topics.remove(&id)?;
         self.names.remove(&topic.name);
@@ -566,7 +576,8 @@ fn count_loads(loads: &mut BTreeMap<NodeId, NodeLoad>, partition: &PartitionStat
     }
 }
 
-/// Returns `name` with each '.' replaced by '_', or `None` if `name` contains neither character.
+/// Returns the key for detecting topic names that collide in metric names, such as `a.b` and `a_b`. The key is `name`
+/// with each '.' replaced by '_'. A name without any '.' or '_' cannot collide, and yields `None`.
 fn blur(name: &str) -> Option<String> {
     name.contains(['.', '_']).then(|| name.replace('.', "_"))
 }

@@ -81,7 +81,7 @@ impl StoreOp {
     }
 }
 
-/// The committed keys and values.
+/// The contents of the key-value store that applications can keep in the cluster's metadata.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct KeyValues {
     pairs: OrdMap<Bytes, Bytes>,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of quota entities in a cluster. An entity is a user, a client id, a pair of both, or an IP address.
 pub const ENTITIES_MAX: usize = 50_000;
-/// Maximum length of a name in an entity, in bytes.
+/// Maximum length in bytes of the user name, client id or IP address that a quota applies to.
 pub const NAME_BYTES_MAX: usize = 1024;
 
 /// The client property that a quota is keyed on.

@@ -105,8 +105,7 @@ pub enum Request {
     Store(StoreOp),
     /// Changes users or ACLs. Each change succeeds or fails independently.
     Security(Vec<SecurityChange>),
-    /// A login step, such as verifying a password. The control core's I/O driver handles this request itself, and does
-    /// not pass it to the pure state machine.
+    /// A login step, such as verifying a password. Unlike most requests, it bypasses the metadata state machine.
     Login(LoginCheck),
     /// An operator's request to describe the data directory or the Raft quorum, or to remove a node from the cluster.
     Operation(NodeOperation),
@@ -176,8 +175,8 @@ pub enum Reply {
     ChangeNode(Result<(), Refusal>),
     /// One result per partition. Success does not mean that the new replicas have caught up.
     Reassign(Vec<Result<(), Refusal>>),
-    /// One result per requested partition. If the request had `partitions: None`, there is one result per partition
-    /// that needed an election. Only a request with `partitions: None` can fail as a whole, with the outer `Err`.
+    /// The election result for each partition. If the request had `partitions: None`, the list covers the partitions
+    /// that needed an election. Only such a request can fail as a whole.
     ElectLeaders(Result<Elections, Refusal>),
     /// The result is `Ok` if the cluster now has the requested feature level.
     SetFeatureLevel(Result<(), Refusal>),
@@ -318,8 +317,8 @@ pub enum Why {
     NoController,
     /// The request was based on outdated metadata. Read the metadata again, then retry.
     Conflict,
-    /// A replica cannot join the ISR because its node is fenced, stopping or removed, or has registered again since the
-    /// partition leader heard from it.
+    /// A replica cannot join the ISR because its node is fenced, stopping or removed. Also returned if the partition
+    /// leader gave an outdated broker epoch for that node (KIP-903).
     IneligibleNode,
     /// The node is not registered in the cluster.
     UnknownNode,

@@ -25,8 +25,8 @@ use super::security::Security;
 const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 6 };
 /// The snapshot schema used while the feature level is below 5. It lacks the [`Level5`] fields.
 const WITHOUT_LEVEL_5: Schema = Schema { schema: 5, ..SNAPSHOT };
-/// The snapshot schema used while the feature level is below [`FeatureLevel::STORE`]. It lacks the embedding program's
-/// key-value store.
+/// The snapshot schema for feature levels below [`FeatureLevel::STORE`]. This schema omits the key-value store that
+/// Highwater offers to applications.
 const WITHOUT_STORE: Schema = Schema { schema: 4, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::GROUPS`]. It lacks consumer groups.
 const WITHOUT_GROUPS: Schema = Schema { schema: 3, ..SNAPSHOT };
@@ -45,14 +45,16 @@ struct Snapshot {
     staged: Vec<StoredStage>,
 }
 
-/// A [`Snapshot`] plus the cluster's consumer groups, sorted by name.
+/// Version 4 of the snapshot format, which adds consumer groups to version 3 ([`Snapshot`]). The groups are sorted by
+/// name.
 #[derive(Serialize, Deserialize)]
 struct WithGroups {
     snapshot: Snapshot,
     groups: Vec<(String, StoredGroup)>,
 }
 
-/// A [`WithGroups`] plus the entries of the embedding program's key-value store, sorted by key.
+/// Version 5 of the snapshot format. It extends version 4 ([`WithGroups`]) with the key-value store of the program that
+/// embeds Highwater. The entries are sorted by key.
 #[derive(Serialize, Deserialize)]
 struct WithStore {
     rest: WithGroups,
@@ -210,7 +212,8 @@ fn open(bytes: &[u8]) -> Result<(WithStore, Level5), EnvelopeError> {
     Ok((older, Level5::default()))
 }
 
-/// Decodes the output of [`encode`]. The returned image does not yet map partitions to shards.
+/// Decodes the cluster metadata from the output of [`encode`]. A snapshot does not include this node's assignment of
+/// partitions to shards, so that assignment is empty.
 pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
     let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5) = open(bytes)?;
     let mut image = Image::default();

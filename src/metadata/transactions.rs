@@ -57,8 +57,8 @@ pub enum TxnStep {
 /// A TxnOffsetCommit request: offsets that take effect if the transaction commits (KIP-447).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TxnOffsets {
-    /// The transaction that the offsets belong to. Its `adds` flag says whether this request also adds the group's
-    /// `__consumer_offsets` partition to the transaction.
+    /// The transactional id, and whether to add the group's `__consumer_offsets` partition to the transaction
+    /// implicitly (KIP-890).
     pub claim: Claim,
     /// The transaction's producer.
     pub producer: Producer,
@@ -87,9 +87,8 @@ pub type TxnResult = Result<TxnReply, TxnError>;
 pub enum TxnReply {
     /// The producer id and epoch that the producer must use from now on.
     Producer(Producer),
-    /// The requested partitions belong to the ongoing transaction. This confirmation may reach a partition's leader
-    /// late, after the transaction's commit or abort marker. From the `Stamp`, the leader can tell that the
-    /// confirmation is older than the marker, and ignore it.
+    /// Confirms that the requested partitions are in the ongoing transaction. The `Stamp` is a logical timestamp. It
+    /// lets a partition leader ignore a confirmation that arrives after the transaction has ended.
     Verified(Stamp),
     /// For each partition, whether its marker is replicated.
     Marked(Vec<Result<(), TxnError>>),
@@ -104,8 +103,8 @@ pub enum TxnReply {
 pub struct Transaction {
     /// The current producer id and epoch. If a transaction is ending, its markers are written with this id and epoch.
     pub producer: Producer,
-    /// The producer id and epoch from before the last epoch bump. If the reply to the bump was lost, the producer
-    /// retries with this old pair. The coordinator then answers with the current id and epoch.
+    /// The producer id and epoch before the last epoch bump. They identify retries from a producer that missed the
+    /// response with its new epoch.
     pub previous: Option<Producer>,
     /// The new producer id, if the current id has run out of epochs. The new id takes effect once the commit or abort
     /// markers are written.
@@ -127,7 +126,7 @@ pub struct Transaction {
 pub enum TxnState {
     /// The producer has not begun a transaction yet.
     Empty,
-    /// The producer writes to the transaction's partitions.
+    /// A transaction is open, and is not yet being committed or aborted.
     Ongoing,
     /// The outcome is decided, and the markers are being written.
     Prepare(Outcome),

@@ -180,8 +180,8 @@ struct Unfinished {
 }
 
 impl Assembler {
-    /// Adds a chunk, and returns the message once it is complete. `wanted` is called at the first chunk of each body,
-    /// and returns `true` to buffer the body or `false` to discard it.
+    /// Adds one chunk of a message's body, and returns the message after its last chunk. The callback `wanted` runs on
+    /// the first chunk. If it returns `false`, the message is returned without its body.
     pub fn add(
         &mut self,
         header: &Header,

@@ -72,8 +72,8 @@ pub const BODY_MAX: usize = 8 * 1024 * 1024;
 /// Maximum length of the reason for a refusal, in bytes. A longer one is truncated.
 pub const REFUSAL_MAX: usize = 512;
 
-/// The priority of a call. Each class has its own queue, and lower-priority traffic delays a call by at
-/// most one 64 KiB chunk.
+/// The priority of an RPC. Each class has its own send queue. Messages are sent in chunks of up to 64 KiB, so
+/// lower-priority traffic delays an RPC by at most one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Class {
     /// This class is for votes and heartbeats, which must not be delayed.
@@ -123,7 +123,8 @@ pub enum CallError {
     /// No connection could be opened, or it ended before the response arrived; the text gives the cause.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// Both ends authenticated each other, and one of them refused the connection. The call was not sent.
+    /// Authentication succeeded, but one end refused the connection, for example because the nodes belong to different
+    /// clusters. The call was not sent.
     #[error("{why}")]
     Rejected {
         /// The reason code from the handshake.

@@ -11,8 +11,8 @@ use super::Class;
 use super::auth::session::FrameKey;
 use super::frame::{self, CHUNK_MAX, FRAME_MAX, FRAME_OVERHEAD, Header, Type};
 
-/// A message body that does not fit into the current write is split only if the write has room for at least this many
-/// bytes. Otherwise the body waits for the next write.
+/// Smallest chunk, in bytes, that is split off a message body to fill the rest of the send buffer. If less room is
+/// left, the body waits for the next write.
 const CHUNK_MIN: usize = 4096;
 
 /// Bytes added to each body's size when a queue's limit is checked. Without this overhead, a queue could hold any
@@ -35,8 +35,8 @@ pub struct NoRoom;
 
 pub struct Outbox {
     queues: [VecDeque<(Outgoing, usize)>; 3],
-    /// Total size of the queued bodies of each class, plus [`COST_OF_ONE`]
-    /// for each body. A body counts in full until its last chunk is sent.
+    /// Bytes queued in each priority class, including an overhead of [`COST_OF_ONE`] per message. A message is
+    /// subtracted only once it is completely sent.
     bytes: [usize; 3],
     bytes_max: [usize; 3],
     ping: bool,
@@ -44,8 +44,8 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Creates empty queues. `bytes_max` limits the queue of each
-    /// class, but an empty queue accepts a body of any length.
+    /// Creates an outbox with a byte limit for each priority class. A single message may exceed the limit if its queue
+    /// is empty.
     pub fn new(bytes_max: [usize; 3]) -> Self {
         Self { queues: Default::default(), bytes: [0; 3], bytes_max, ping: false, pong: false }
     }

@@ -16,7 +16,8 @@ const ADDRESSES_MAX: usize = 1024;
 pub enum Who {
     Inbound(IpAddr),
     Outbound(SocketAddr),
-    /// Any new address while [`ADDRESSES_MAX`] others are being rate-limited. All such addresses share one rate limit.
+    /// The overflow bucket. At most [`ADDRESSES_MAX`] addresses have their own rate limit for log lines. All further
+    /// addresses share the rate limit of this bucket.
     Rest,
 }
 

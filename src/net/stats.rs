@@ -68,7 +68,7 @@ pub struct PeerStats {
     pub classes: [ClassStats; 3],
 }
 
-/// Outcomes of this node's calls of one [`Class`] to one peer.
+/// Statistics of outbound RPCs, for one peer and one priority [`Class`].
 #[derive(Clone, Debug, Default)]
 pub struct ClassStats {
     /// Latencies of this node's calls that were answered, in microseconds; `None` before the first one.
@@ -79,7 +79,7 @@ pub struct ClassStats {
     pub refused: u64,
     /// Number of calls that were not sent, because the queue to the peer was full.
     pub full: u64,
-    /// Number of calls that failed for any other reason, usually an unreachable peer.
+    /// Number of failed calls, excluding timeouts, refusals and full queues. The usual cause is an unreachable peer.
     pub unreachable: u64,
 }
 

@@ -21,7 +21,7 @@ const PROMOTE_LAG_MAX: u64 = 1000;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
-    /// This node is not the Raft leader.
+    /// The request needs the Raft leader, and this node is not the leader. The message names the leader, if known.
     #[error("this node is not the metadata leader; {}", match leader {
         Some(leader) => format!("node {leader} is"),
         None => "there is no leader now, try again".to_owned(),
@@ -98,10 +98,10 @@ pub struct Status {
     pub is_joint: bool,
     /// The log progress of each member. It is empty on nodes that are not the leader.
     pub progress: BTreeMap<NodeId, Progress>,
-    /// For each member, how long ago the leader sent the newest message that the member has acknowledged. Members that
+    /// For each member, the age of the newest message from this node that the member has acknowledged. Members that
     /// never responded are omitted. The map is empty unless this node is the leader.
     pub silent: BTreeMap<NodeId, Duration>,
-    /// The last leader other than this node that this node heard from, and how long ago that was.
+    /// The last leader that this node heard from, and how long ago. If this node now leads, that is its predecessor.
     pub predecessor: Option<(NodeId, Duration)>,
     /// How long ago this node sent the newest message that a quorum has acknowledged. It is `None` unless this node is
     /// the leader.
@@ -192,7 +192,8 @@ impl Raft {
         self.change(ChangeMembers::ReplaceAllVoters(ids), true).await
     }
 
-    /// Changes the address of a member. Fails if `member.disk`, the id of its data directory, has changed.
+    /// Changes the address of a member. Fails if `member.disk` (the id of the data directory) differs from the id in
+    /// the Raft membership.
     pub async fn move_member(&self, node: NodeId, member: Member) -> Result<(), AdminError> {
         self.check_disk(node, member.disk)?;
         self.change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id(node), member)])), true).await
@@ -231,7 +232,7 @@ impl Raft {
         self.0.group.change_membership(change, retain).await.map(drop).map_err(AdminError::of_write)
     }
 
-    /// Whether any change that `node` proposed has been applied, even if `node` is no longer a member.
+    /// Whether at least one proposal from `node` has been applied, even if `node` is no longer a member.
     pub fn has_applied_of(&self, node: NodeId) -> bool {
         self.0.shared.machine.borrow().sessions.contains_key(&node)
     }

@@ -1,7 +1,9 @@
-//! The replicated state that is not part of the metadata image: how far the log is applied, the group's membership, and
-//! the last applied proposal of each node.
+//! Raft's own bookkeeping in the replicated state machine, kept apart from the cluster metadata:
+//! - the position of the last applied log entry
+//! - the Raft membership
+//! - the last applied proposal of each node
 //!
-//! This pure code runs on the control core. At the same log index, the state is the same on every node.
+//! This module does no I/O. At the same log index, the state is the same on every node.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::types::{LogEntry, LogId, Payload, SnapshotMeta, StoredMembership, Tag};
 
-/// The last applied proposal of one node.
+/// Deduplication state for one node's proposals. It identifies the last proposal that was applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Session {
     pub incarnation: u64,

@@ -83,8 +83,8 @@ pub const FOLDER: &str = "raft";
 
 /// Capacity of the control loop's event queue. While the queue is full, Raft waits and applies no committed entries.
 const EVENTS_MAX: usize = 1024;
-/// Maximum number of proposals queued behind the proposal in flight. Further proposals fail. The control loop itself
-/// makes only one proposal at a time.
+/// Maximum number of proposals that can wait while another is in flight. Further proposals fail. This is only a
+/// safeguard, because the node normally makes one proposal at a time.
 const PROPOSALS_MAX: usize = 64;
 /// Maximum size of a log entry in bytes. A larger entry would hold up votes and heartbeats.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
@@ -93,8 +93,8 @@ const SILENCE_FACTOR: u32 = 2;
 /// A node tries this many times to take over from a leader that is
 /// reported dead. The attempts are one heartbeat interval apart.
 const SUCCESSION_TRIES: u32 = 10;
-/// Number of time slots over which candidates stagger their elections after the leader has died. Together, the slots
-/// span one heartbeat interval.
+/// Number of distinct election delays after a leader dies. To avoid split votes, the candidates wait 0, 1/4, 2/4 or 3/4
+/// of a heartbeat interval.
 const SUCCESSION_TURNS: u32 = 4;
 
 /// Configuration of the Raft group on this node. The durations must be the same on all nodes.
@@ -106,11 +106,13 @@ pub struct RaftConfig {
     pub incarnation: Incarnation,
     /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Shortest random delay before an election. A follower that loses its leader first waits until the leader's lease
-    /// expires. It then waits a random time between `election_min` and `election_max`, and requests votes.
+    /// Lower bound of the random delay before a follower starts an election. The delay begins when the leader's lease
+    /// expires.
     pub election_min: Duration,
-    /// Longest random delay before an election. This value is also the length of the leader's lease: after a follower
-    /// hears from the leader, it refuses to vote for this long.
+    /// Upper bound of the random delay before a follower starts an election.
+    ///
+    /// It also serves as the leader's lease time: a follower grants no votes for this long after hearing from the
+    /// leader.
     pub election_max: Duration,
     /// Number of log entries after which a new snapshot is built.
     pub snapshot_every: u64,
@@ -169,10 +171,9 @@ pub enum Event {
     /// An input for the control core's state machine: [`Input::Committed`],
     /// [`Input::ProposalFailed`], [`Input::Image`] or [`Input::Leadership`].
     Input(Input),
-    /// Asks the control loop for a copy of the metadata, to build a snapshot. The loop handles events in order, so by
-    /// then it has applied exactly the changes up to `revision`.
+    /// Asks the control loop for a copy of the metadata, to build a snapshot.
     WantImage {
-        /// The revision that the control loop's metadata must have when it handles this event.
+        /// The revision of the last change delivered before this event. The copy must have exactly this revision.
         revision: Revision,
         /// The channel on which the control loop returns the metadata.
         reply: oneshot::Sender<Box<Image>>,
@@ -272,10 +273,11 @@ pub fn open(folder: &Path, disk: DiskId) -> Result<Opened, StoreError> {
     Ok(opened)
 }
 
-/// Opens or creates the Raft folder in any implementation of [`Folder`]; see [`open`].
+/// Opens or creates the Raft log and snapshot in `folder`. Unlike [`open`], this function takes a [`Folder`] trait
+/// object instead of a path.
 ///
 /// # Errors
-/// When the folder is damaged, in use or of another version.
+/// Fails if the folder is damaged, is in use, or has another format version.
 pub fn open_in(folder: Arc<dyn Folder>, disk: DiskId) -> Result<Opened, StoreError> {
     let mut image = Image::default();
     let storage = recover(folder, disk, &mut image)?;
@@ -352,11 +354,12 @@ impl Raft {
         Self::start_with(config, storage, net, Rc::new(Threads)).await
     }
 
-    /// Starts the group like [`Raft::start`], but lets `workers` run the blocking disk operations.
+    /// Starts this node's Raft instance like [`Raft::start`], but lets `workers` run the blocking disk operations.
     ///
     /// # Errors
-    /// When the configured timeouts are inconsistent, the log cannot be read or written, or the data directory is an
-    /// older copy, such as a restored backup.
+    /// - The configured timeouts are inconsistent.
+    /// - The log cannot be read or written.
+    /// - The data directory is out of date, for example because it was restored from a backup.
     pub async fn start_with(
         config: RaftConfig,
         storage: Storage,
@@ -519,10 +522,11 @@ impl Raft {
         });
     }
 
-    /// Replicates a no-op entry, to benchmark the log. Calls may run concurrently.
+    /// Replicates a log entry with the filler payload `bytes`, to benchmark the log. Applying the entry has no effect.
+    /// Several probes may be in flight at once.
     ///
     /// # Errors
-    /// When this node does not lead.
+    /// Fails if this node is not the leader.
     pub async fn probe(&self, bytes: Bytes) -> Result<(), AdminError> {
         self.0.shared.wait_for_transfer().await;
         self.0.group.client_write(Payload::Probe(bytes)).await.map(drop).map_err(AdminError::of_write)
@@ -636,9 +640,8 @@ fn clock() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Returns the leader that openraft reports (`named`), but only if this node's `vote` is a committed vote for that
-/// leader. The check is needed because openraft reports a new leader before this node's vote is durable. Until then,
-/// `vote` may be from an earlier term.
+/// Returns the leader that openraft reports (`named`), but only if the stored `vote` is a committed vote for that node.
+/// The check is needed because openraft reports a new leader before storing the new term's vote.
 fn leader_in(vote: &types::Vote, named: Option<u64>) -> Option<u64> {
     named.filter(|named| vote.committed && vote.leader_id.voted_for == *named)
 }

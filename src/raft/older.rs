@@ -1,12 +1,14 @@
-//! Detects and refuses a node whose data directory is an older copy, for example a restored backup.
+//! Detects and refuses a node whose data directory is an outdated copy, for example a restored backup.
 //!
-//! This code runs on the control core. An older copy lacks everything that the node acknowledged after the copy was
-//! made: Raft log entries, votes, and partition records. The cluster relies on those acknowledgements, so it could lose
-//! data if the node rejoined. Either of two signs reveals an older copy:
+//! Such a node has forgotten log entries, votes and partition records that it acknowledged. The cluster could lose data
+//! if the node rejoined. Either of two signs reveals an outdated copy:
 //!
 //! - The node lacks a log entry that it has acknowledged to the leader.
-//! - The log has a proposal from another process with this node's id and the same or a higher incarnation. The
-//!   incarnation counter is stored in the data directory, so an older copy reuses an incarnation number.
+//! - The Raft log holds a proposal from a run of this node that started after the copy was taken.
+//!
+//! For the second sign, each proposal carries the node's incarnation, a start counter stored in the data directory.
+//! Restoring a backup rewinds this counter. For example, a node restarts as incarnation 5, and then finds its own
+//! proposal from incarnation 7 in the log.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,15 +21,16 @@ use super::RaftError;
 use super::machine::Machine;
 use super::types::{DiskId, LogId, Tag, Vote};
 
-/// Minimum time between two notices that tell the same member that it has lost acknowledged entries. The leader logs a
-/// warning with each notice. The member stops when notified, unless its release is too old to understand the notice.
+/// Minimum interval between two "your log has lost entries" notices to the same member. A notified member stops, unless
+/// its software is too old to understand the notice.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
 /// Identifies a member by node id and disk id. A node with a replacement disk starts with an empty log, so the old
 /// disk's acknowledgements must not count for it.
 pub(super) type Disk = (NodeId, DiskId);
 
-/// Tracks the last entry that each member acknowledged to this leader, and the term (`Vote`) in which it did so.
+/// The leader's record of the last log entry that each member has acknowledged. A member's record starts afresh in each
+/// term.
 #[derive(Debug, Default)]
 pub(super) struct Acknowledged(RefCell<BTreeMap<Disk, Stored>>);
 
@@ -48,16 +51,15 @@ impl Acknowledged {
         stored.last = stored.last.max(last);
     }
 
-    /// Returns the last entry that the member (`by`) acknowledged in the term of `vote`. Returns `None` if there is no
-    /// such entry, or if it comes before `entry`.
+    /// Returns the last entry that a member has acknowledged, or `None` if the member has not acknowledged `entry`.
+    /// `vote` identifies the leader's term. Acknowledgements from other terms are ignored.
     pub fn covering(&self, by: Disk, vote: Vote, entry: LogId) -> Option<LogId> {
         let members = self.0.borrow();
         let stored = members.get(&by).filter(|stored| stored.vote == vote && stored.last >= entry)?;
         Some(stored.last)
     }
 
-    /// Whether the leader should now notify `member` of its loss of acknowledged entries. Returns true at most once per
-    /// [`TELL_EVERY`].
+    /// Rate-limits "your log has lost entries" notices. Returns true at most once per [`TELL_EVERY`] for each member.
     pub fn is_to_be_told(&self, member: Disk) -> bool {
         let mut members = self.0.borrow_mut();
         let Some(stored) = members.get_mut(&member) else { return false };
@@ -74,8 +76,8 @@ impl Acknowledged {
 pub(super) struct OwnIncarnation {
     pub node: NodeId,
     pub incarnation: u64,
-    /// A random base for this process's sequence numbers, which start at `first + 1`. A process started from a copy of
-    /// the data directory therefore uses different numbers, even if it has the same incarnation.
+    /// The random base from which this process numbers its proposals. It distinguishes two processes that were started
+    /// from copies of the same data directory.
     first: u64,
     last: Cell<u64>,
 }
@@ -86,25 +88,24 @@ impl OwnIncarnation {
         Self { node, incarnation, first, last: Cell::new(first) }
     }
 
-    /// Returns the tag for this node's next proposal.
+    /// Returns a unique id for this node's next proposal: the node id, its start count and a new sequence number.
     pub fn next(&self) -> Tag {
         self.last.set(self.last.get() + 1);
         Tag { node: self.node, incarnation: self.incarnation, sequence: self.last.get() }
     }
 
-    /// Whether another process made this proposal under this node's id, with an incarnation (start count) at least as
-    /// high as this process's. If so, this data directory is outdated.
+    /// Whether this proposal proves that the data directory is outdated. That is so if another process made it under
+    /// this node's id, with the same or a higher start count (incarnation).
     fn is_missing(&self, tag: Tag) -> bool {
         let is_own = tag.sequence > self.first && tag.sequence <= self.last.get();
         tag.node == self.node
             && (tag.incarnation > self.incarnation || (tag.incarnation == self.incarnation && !is_own))
     }
 
-    /// Checks a proposal from the log for a sign that this data directory is an older copy.
+    /// Checks a proposal from the log for evidence that the data directory is outdated, such as a restored backup.
     ///
     /// # Errors
-    /// When another process made the proposal under this node's id, with an incarnation at least as high as this
-    /// process's.
+    /// Fails if another process made the proposal under this node's id, with the same or a higher incarnation.
     pub fn check(&self, tag: Option<Tag>) -> Result<(), RaftError> {
         match tag {
             Some(tag) if self.is_missing(tag) => {
@@ -115,10 +116,10 @@ impl OwnIncarnation {
         }
     }
 
-    /// Runs [`Self::check`] on the last applied proposal that has this node's id.
+    /// Checks the state machine for evidence that the data directory is outdated, such as a restored backup.
     ///
     /// # Errors
-    /// When another process made that proposal, with an incarnation at least as high as this process's.
+    /// Fails if [`Self::check`] rejects the last applied proposal that has this node's id.
     pub fn check_all(&self, machine: &Machine) -> Result<(), RaftError> {
         let session = machine.sessions.get(&self.node);
         self.check(session.map(|last| Tag {

@@ -1,6 +1,9 @@
-//! The replicated state has one owner. That is either the control loop, which holds the metadata image, or a
-//! [`Store`](super::Store), which holds an application's state machine. The rest of the Raft driver treats entries and
-//! states as opaque.
+//! Connects the Raft driver to the component that holds the replicated state. That component is called the owner, and
+//! is one of:
+//! - the control loop, which holds the cluster metadata
+//! - a [`Store`](super::Store), which holds an application's state machine
+//!
+//! The rest of the Raft driver treats entries and states as opaque.
 
 use std::io;
 
@@ -41,7 +44,7 @@ impl State {
         }
     }
 
-    /// Checks that the metadata, if this state holds any, is at `revision`.
+    /// Checks that the cluster metadata is at `revision`. Does nothing if this state is not cluster metadata.
     pub fn check(&self, revision: Revision) -> Result<(), String> {
         match self {
             Self::Metadata(image) if image.revision != revision => {
@@ -103,7 +106,7 @@ pub(super) enum Report {
 
 pub(super) enum ToStore {
     Report(Report),
-    /// The Raft driver asks the store for its state, including every entry that the driver has sent it so far.
+    /// Requests the store's serialized state. The reply reflects all entries delivered before this request.
     WantState(oneshot::Sender<Bytes>),
 }
 
@@ -114,11 +117,12 @@ pub(super) enum Owner {
 }
 
 impl Owner {
-    /// Sends an event, such as a committed entry, to the owner. Waits while the owner's queue is full.
+    /// Sends an event, such as a committed entry, to the task that owns the replicated state. Waits while that task's
+    /// queue is full.
     ///
     /// # Errors
-    /// When the owner has stopped, or the metadata cannot be decoded. An undecodable entry is an error because skipping
-    /// it would let replicas diverge.
+    /// Fails if that task has stopped. Also fails if a metadata entry cannot be decoded for delivery, because skipping
+    /// the entry would let replicas diverge.
     pub async fn tell(&self, report: Report) -> io::Result<()> {
         match self {
             Self::Control(events) => events.send(event_of(report)?).await.map_err(ended),
@@ -126,8 +130,8 @@ impl Owner {
         }
     }
 
-    /// Requests a copy of the owner's state, and returns a future that yields it. `revision` is the revision of the
-    /// last entry that was sent to the owner.
+    /// Requests a copy of the replicated state, and returns a future for the reply. `revision` must be that of the last
+    /// entry sent with `tell`.
     pub async fn want_state(&self, revision: Revision) -> LocalBoxFuture<'static, io::Result<State>> {
         // If the owner has ended, `reply` is dropped and the future fails.
         match self {

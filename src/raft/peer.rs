@@ -35,8 +35,8 @@ const CHUNK_DEADLINE: Duration = Duration::from_secs(5);
 /// After this many failed attempts to send a chunk, the whole snapshot
 /// transfer starts anew. The attempts are [`CHUNK_PAUSE`] apart.
 const CHUNK_TRIES: u32 = 10;
-/// Maximum number of retries while the receiver answers that it is still busy with a chunk. The pauses between retries
-/// total two minutes, because installing a snapshot may take that long.
+/// Maximum number of times a snapshot chunk is resent while the receiver is still processing it. The pauses total two
+/// minutes, because installing a snapshot may take that long.
 const CHUNK_WAITS: u32 = 600;
 const CHUNK_PAUSE: Duration = Duration::from_millis(200);
 
@@ -139,8 +139,8 @@ impl<N: Network> Peer<N> {
         }
     }
 
-    /// Tells the peer that it has lost entries that it had acknowledged, so its data directory must be an outdated
-    /// copy. Also logs a warning on this node.
+    /// Tells the follower that its log has lost entries that it once acknowledged, and logs a warning. The follower may
+    /// be running from a restored backup without knowing it.
     fn tell(&self, told: OlderCopy) {
         let Some(to) = self.to.filter(|to| self.acknowledged.is_to_be_told((*to, self.disk))) else { return };
         tracing::warn!(

@@ -1,10 +1,12 @@
-//! Sends this node's proposals to the leader, and retries each one until its outcome is known.
+//! Sends this node's proposals to the leader, with retries.
 //!
-//! A single task on the control core does this, with one proposal in flight at a time. Each proposal has a unique tag,
-//! so that retries can be deduplicated.
+//! A single task sends the proposals, one at a time. Each proposal has a unique id (its tag), so that retries can be
+//! deduplicated. A proposal succeeds when this node applies it.
 //!
-//! A proposal succeeds when it is applied on this node. It fails after [`PATIENCE`], but only if no leader can have
-//! accepted it. The proposal that registers this node is retried forever, since an unregistered node cannot serve.
+//! A proposal fails if no leader accepts it within the [`PATIENCE`] timeout. In two cases, the retries never stop:
+//!
+//! - An attempt may have reached a leader's log, so the proposal could still commit.
+//! - The proposal registers this node, which cannot serve until it is registered.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -31,8 +33,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(100);
 /// How long to wait for the leader's answer, which comes once the leader has applied the proposal.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(5);
-/// How long to wait for this node to apply a proposal that the leader has reported as applied. After that, the proposal
-/// is retried.
+/// Delay before resending a proposal that the leader has confirmed, but that this node has not applied yet. A proposal
+/// is complete only when this node has applied it. Resending is safe, because duplicates are ignored.
 const APPLY_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A proposal queued behind the proposal in flight.

@@ -30,13 +30,14 @@ use crate::net::Incoming;
 
 /// Maximum number of calls in progress. Further calls are refused, and their callers retry.
 const CALLS_MAX: usize = 1024;
-/// Number of consecutive log conflicts after which responses are delayed by [`CONFLICT_PAUSE`]. A correct leader finds
-/// the last common entry before this limit, regardless of the log's length.
+/// Number of consecutive AppendEntries conflicts that a follower answers without delay. Further conflict responses wait
+/// for [`CONFLICT_PAUSE`], so that a faulty leader cannot retry in a tight loop. A correct leader finds the last common
+/// entry before this limit, however long the log is.
 const CONFLICTS_MAX: u32 = 100;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(50);
-/// The leader refuses proposals from a node that lags by more than this many log entries. Such a node might receive a
-/// snapshot in place of its proposal's entry, and so never learn the outcome. By default, logs retain far more entries
-/// than this.
+/// Maximum number of log entries by which a node may lag and still make proposals. A node further behind might catch up
+/// through a snapshot, which would not tell it the proposal's outcome. By default, logs retain far more entries than
+/// this.
 const PROPOSER_LAG_MAX: u64 = 1000;
 
 pub(super) struct Server {
@@ -49,8 +50,8 @@ pub(super) struct Server {
     pub conflicts: Cell<u32>,
     pub heard: Rc<Cell<LeaderContact>>,
     pub receiving: Mutex<Slot>,
-    /// The sender and transfer id of the snapshot chunk being handled. The value is valid only while `receiving` is
-    /// locked.
+    /// The sender and transfer id of the latest snapshot chunk. While that chunk is being processed, this tells a retry
+    /// apart from a competing transfer.
     pub working: Cell<Option<(NodeId, u64)>>,
 }
 
@@ -64,14 +65,14 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    /// Marks a snapshot transfer as done if openraft accepted the snapshot. It did so if the sender's `vote` equals
-    /// this node's vote, `mine`. A refused transfer is not marked, because the sender may be re-elected and resend the
-    /// snapshot.
+    /// Records a finished snapshot transfer, so that a resent last chunk does not install the snapshot twice.
     fn finish(&mut self, from: NodeId, transfer: u64, vote: Vote, mine: Vote) {
+        // Different votes mean that openraft refused the snapshot. A refused transfer is not recorded, because the
+        // sender may be re-elected and send the same snapshot again.
         self.done = (mine == vote).then_some((from, transfer, vote));
     }
 
-    /// Whether the snapshot of this transfer was accepted already.
+    /// Whether the arguments match the last accepted snapshot transfer: its sender, its id, and the sender's Raft vote.
     fn is_done(&self, from: NodeId, transfer: u64, vote: Vote) -> bool {
         self.done == Some((from, transfer, vote))
     }
@@ -180,8 +181,8 @@ impl Server {
         }
     }
 
-    /// Handles the leader's notice that this node has lost an acknowledged entry. Stops this node if the entry is
-    /// indeed missing. Ignores notices from a deposed leader, because they may be wrong.
+    /// Handles a leader's report that this node once acknowledged an entry, but no longer has it. Stops this node if
+    /// the entry is indeed missing. Ignores reports from a deposed leader, because they may be wrong.
     async fn on_older_copy(&self, told: OlderCopy) {
         let last = self.group.metrics().borrow_watched().last_log_index;
         if self.log.vote().is_some_and(|mine| mine > told.vote) || last >= Some(told.acknowledged.index) {
@@ -302,7 +303,10 @@ fn decode<B: Body>(call: &Incoming) -> Result<B, String> {
     wire::decode(call.kind, &call.body).map_err(|error| error.to_string())
 }
 
-/// Checks that `vote` names the caller `from` as its candidate, and that `vote.committed` equals `committed`.
+/// Validates the Raft vote in a request from node `from`. The vote must be for the sender itself.
+///
+/// `committed` says whether the vote must have been granted by a quorum. It is true for a leader's requests, and false
+/// for a candidate's requests.
 fn of(from: NodeId, vote: &Vote, committed: bool) -> Result<(), String> {
     if vote.leader_id.voted_for != raft_id(from) {
         return Err(format!("node {from} sent a vote of node {}", vote.leader_id.voted_for));

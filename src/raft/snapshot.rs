@@ -1,16 +1,16 @@
-//! Snapshot files, built on this node or received from the leader.
+//! Snapshot files, built on this node or received from the leader. All file I/O runs on worker threads.
 //!
-//! This module does its file I/O on worker threads, not on the control core. A new snapshot must be complete and
-//! durable before it replaces the current one. The new file is first written under a temporary name, flushed and
-//! checked. Then it is renamed, and the folder is flushed.
+//! A new snapshot must be complete and durable before it replaces the current one. The new file is written under a
+//! temporary name, flushed and checked. Then it is renamed, and the directory is flushed.
 //!
-//! A snapshot file consists of two envelopes (values with a header that gives their kind, version and checksum):
+//! A snapshot file has two sections. Each is an envelope: a value with a header that gives its kind, version and
+//! checksum.
 //!
 //! | offset | size | content |
 //! |---|---|---|
-//! | 0 | 4 | length of the first envelope in bytes, little endian |
-//! | 4 | | envelope with the last applied log id, the membership and the last applied proposals |
-//! | | | envelope with the metadata image, or with a Raft store's state, up to the end of the file |
+//! | 0 | 4 | length of the first section in bytes, little endian |
+//! | 4 | | Raft's state: last applied log id, membership, and the table that deduplicates proposals |
+//! | | | the cluster metadata or an application's replicated state, up to the end of the file |
 
 use std::io;
 use std::sync::Arc;
@@ -43,8 +43,8 @@ pub struct SnapshotFile {
     pub(super) len: u64,
     /// CRC-32C of the whole file.
     pub(super) crc: u32,
-    /// The decoded content. It is set when the snapshot is received from the leader or opened from disk, and may be
-    /// taken out later.
+    /// The decoded file, cached so that installing the snapshot needs no second read. `None` if the file has not been
+    /// decoded, or if the content has already been consumed.
     pub(super) content: Option<Arc<Content>>,
 }
 
@@ -72,7 +72,7 @@ impl SnapshotFile {
         receiving.finish()
     }
 
-    /// Reads and checks the whole snapshot.
+    /// Reads and decodes the whole snapshot. Fails if the file is truncated, corrupt or inconsistent.
     pub(super) fn read(&self) -> io::Result<Content> {
         let len = usize::try_from(self.len).map_err(io::Error::other)?;
         let mut bytes = vec![0; len];

@@ -55,7 +55,7 @@ pub(super) struct Shared {
     current: Mutex<Option<WholeSnapshot>>,
 }
 
-/// A proposal of this node that is in flight.
+/// This node's in-flight proposal.
 pub(super) struct Own {
     pub tag: Tag,
     pub proposal: ProposalId,

@@ -35,14 +35,14 @@ pub(super) fn request_over(net: impl Network, deadline: Duration) -> Request {
 }
 
 impl Raft {
-    /// Transfers leadership to the voter `to`, and waits until it leads.
+    /// Transfers leadership to the given voter, and waits until that voter leads.
     ///
-    /// If the voter starts no election, this node stays the leader. Proposals are delayed by at most two maximum
-    /// election timeouts.
+    /// If the voter starts no election, this node stays the leader. The transfer blocks proposals for at most twice
+    /// `election_max`.
     ///
     /// # Errors
-    /// Fails if this node is not the leader, or if `to` is not a voter. Also fails if `to` is not ready, or does not
-    /// take over within `deadline`.
+    /// Fails if this node is not the leader, or if the target is not a voter. Also fails if the target is unreachable,
+    /// lags behind, or does not take over within `deadline`.
     pub async fn transfer_leader(&self, to: NodeId, deadline: Duration) -> Result<(), AdminError> {
         let status = self.leading_status()?;
         if status.learners.contains(&to) {
@@ -76,8 +76,8 @@ impl Raft {
         timeout(deadline, transferred).await.map_err(|_| AdminError::NotTransferred(to))?
     }
 
-    /// Waits until `node` has answered a message sent during this call, and has replicated the log up to index `last`.
-    /// If `last` is `None`, waits for the whole log, including entries appended meanwhile.
+    /// Waits until `node` is alive and caught up. It must answer a fresh heartbeat, and have the log up to index
+    /// `last`. If `last` is `None`, it must have the whole log, including entries appended meanwhile.
     async fn wait_until_ready(&self, node: NodeId, last: Option<u64>) -> Result<(), AdminError> {
         let asked = Instant::now();
         let mut metrics = self.0.group.metrics();

@@ -14,7 +14,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use tokio::sync::Notify;
 
-/// A watch channel that wakes its receivers in order.
+/// A watch channel that wakes its receivers in the order in which they began to wait.
 #[derive(Debug)]
 pub struct FairWatch;
 

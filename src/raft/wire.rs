@@ -24,11 +24,11 @@ pub const APPEND: u16 = 0x0101;
 pub const VOTE: u16 = 0x0102;
 /// Call kind of a pre-vote request, which a node sends before it increases its term.
 pub const PRE_VOTE: u16 = 0x0103;
-/// Call kind of a snapshot [`Chunk`] from the leader.
+/// The RPC type code for sending a snapshot [`Chunk`] from the leader to a member.
 pub const SNAPSHOT_CHUNK: u16 = 0x0104;
 /// Call kind of a leadership transfer to another voter.
 pub const TRANSFER_LEADER: u16 = 0x0105;
-/// Call kind of the leader's notice to a member that has lost acknowledged entries.
+/// RPC type of the leader's notice "your data directory is an older copy: it lacks entries that you acknowledged".
 pub const OLDER_COPY: u16 = 0x0106;
 /// Call kind of a proposal forwarded to the leader.
 pub const PROPOSE: u16 = 0x0301;
@@ -64,8 +64,8 @@ impl Body for Chunk {
     type Answer = ChunkAnswer;
 }
 
-/// Tells a member that entries which it acknowledged are now missing from its log. Nodes on release 4281d30 or earlier
-/// refuse this call.
+/// Tells a member that its data directory is outdated: entries that it once acknowledged are missing. The leader sends
+/// this notice. Nodes built from Git commit 4281d30 or earlier refuse it.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct OlderCopy {
     /// The caller's Raft vote, which names its term and shows that it was elected leader.
@@ -108,8 +108,8 @@ pub enum ChunkAnswer {
     Next(u64),
     /// The snapshot is complete, and was installed or not needed. The field is the receiver's vote.
     Done(Vote),
-    /// The chunk is rejected because the receiver's Raft vote outranks the sender's, for example by having a later
-    /// term. The field is the receiver's vote.
+    /// The receiver rejects the snapshot chunk because the sender's leadership is stale, for example from an earlier
+    /// term. The field is the receiver's Raft vote.
     HigherVote(Vote),
     /// The receiver is busy with another snapshot.
     Busy,
@@ -119,7 +119,8 @@ pub enum ChunkAnswer {
     Working,
 }
 
-/// A proposal that a node sends to the leader. The payload must have a [`super::types::Tag`].
+/// A proposal that a node sends to the leader. The payload must have a [`super::types::Tag`], the unique id that keeps
+/// a retried proposal from being applied twice.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Propose(pub Payload);
 

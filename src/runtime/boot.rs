@@ -1,8 +1,9 @@
-//! Starts a node. The steps are: lock the data directory, open the store and the metadata log, bind the listeners, then
-//! start the shards and the control core. If a step fails, nothing is left running. Once started, the control core
-//! forms or finds the node's cluster.
+//! Starts a node, on the caller's thread. If any step fails, nothing is left running.
 //!
-//! This code runs on the caller's thread.
+//! 1. Lock the data directory.
+//! 2. Open the local database and the metadata log.
+//! 3. Bind the listeners.
+//! 4. Start the shards and the control thread. The control core then creates or joins a cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ use crate::store::{self, Identity, StoreConfig};
 const PROTOCOLS_MAX: usize = 100;
 
 /// Chooses the CPU cores for the node's threads, according to the `cores` configuration. The returned `CoreClaims`
-/// marks the pinned cores as taken for other nodes on this host, until it is dropped.
+/// tells other nodes on this host that the pinned cores are in use. Dropping it releases the cores.
 pub fn plan_cores(loaded: &Loaded) -> Result<(CorePlan, CoreClaims), Failure> {
     let (host, mut claims) = Host::detect();
     let plan = CorePlan::resolve(&loaded.config.cores, &host)

@@ -48,11 +48,12 @@ const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages taken from one shard before the next shard is polled.
 const BATCH_MAX: usize = 256;
 /// Maximum number of group coordinator messages, such as offset commits, handled per loop iteration. A low limit keeps
-/// metadata changes fast: a change takes several iterations, and each iteration may be delayed by this many messages.
+/// iterations short, so that metadata changes are not delayed.
 const GROUP_BATCH_MAX: usize = 32;
 /// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' ring buffers.
 const GROUP_QUEUE_MAX: usize = 4096;
-/// Number of undelivered messages to a shard at which the shard stops getting new connections to or from other nodes.
+/// Number of messages queued for a shard at which the shard counts as overloaded. An overloaded shard gets no new
+/// node-to-node connections.
 const STREAMS_BACKLOG_MAX: usize = 1024;
 /// Delay before retrying a send to a shard whose ring buffer was full.
 const RING_RETRY: Duration = Duration::from_millis(1);
@@ -133,10 +134,10 @@ struct Loop {
     cluster: Cluster,
     bell: Bell,
     logins: Logins,
-    /// The metadata revision whose node registrations were last passed to `cluster`.
+    /// The metadata revision at which the networking code was last told about the cluster's nodes.
     learned: Option<Revision>,
-    /// For each shard, the messages that did not fit into its ring buffer, in order. [`Control`] limits how many
-    /// messages it sends at a time.
+    /// For each shard, the messages waiting for room in its ring buffer, oldest first. The queues stay short because
+    /// [`Control`] limits how many messages it sends at a time.
     backlog: Vec<VecDeque<ToDriver<Fronts>>>,
     /// Queued messages for the group coordinator, in order. All other messages from shards take priority.
     for_groups: VecDeque<Input>,
@@ -145,9 +146,9 @@ struct Loop {
     asked: Vec<PendingSnapshot>,
     asked_next: u64,
     operations: JoinSet<(Operator, Reply)>,
-    /// How the node's shutdown went, or `None` until the node has stopped. The tuple holds:
-    /// - the shards that missed the stop deadline;
-    /// - this node's registration epoch if the stop was clean, otherwise `None`.
+    /// The arguments for `end`, set once the node has stopped:
+    /// - The shards that missed the shutdown deadline.
+    /// - The broker epoch to store as proof of a clean shutdown, if the shutdown was clean.
     stopped: Option<(Vec<ShardId>, Option<RegistrationEpoch>)>,
     watch: Watch,
     /// When this loop last passed the wall-clock time to `Control`.
@@ -200,8 +201,8 @@ impl Loop {
         }
     }
 
-    /// Waits for the next event. The caller sets `may_sleep` to false while shards have unread messages. In that case
-    /// this function polls the store, commands and HTTP without sleeping, so that busy shards cannot starve them.
+    /// Waits for the next event and handles it. If `may_sleep` is false, only polls for an event. Polling ensures that
+    /// busy shards cannot starve the other event sources.
     async fn wait(&mut self, may_sleep: bool) -> Result<(), NodeError> {
         let wake_at = self.wake_at();
         let until = wake_at.map(|at| tokio::time::Instant::now() + at.since(clock::now()));
@@ -389,9 +390,8 @@ impl Loop {
         }
     }
 
-    /// Gives a shard a new connection to another node, or reports that connecting failed. A shard with a long
-    /// backlog gets no connection: an outbound connection is reported as failed, and an inbound one is closed
-    /// so that the other node retries.
+    /// Passes a new connection, or a failure to connect, to a shard. If too many messages are already queued for the
+    /// shard, closes the connection instead. The shard is told of the failure if it asked for that connection.
     fn hand_over(&mut self, shard: ShardId, message: ToDriver<Fronts>) {
         let is_far_behind = self.backlog[usize::from(shard.0)].len() >= STREAMS_BACKLOG_MAX;
         match message {
@@ -603,8 +603,12 @@ impl Loop {
         }
     }
 
-    /// Ends the node after its shards have stopped. Stops the metadata log and the thread of the node's local `Store`,
-    /// then releases the data directory.
+    /// Finishes the shutdown after the shards have stopped: closes the metadata log and the local database, and unlocks
+    /// the data directory.
+    ///
+    /// - `late`: the shards that missed the shutdown deadline. Any such shard makes the shutdown fail.
+    /// - `clean`: the broker epoch to store in the local database as proof of a clean shutdown. `None` if it was
+    ///   unclean.
     async fn end(mut self, late: Vec<ShardId>, clean: Option<RegistrationEpoch>) -> Result<(), NodeError> {
         self.cluster.leave();
         self.cluster.shutdown().await;

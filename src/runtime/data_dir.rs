@@ -114,7 +114,8 @@ impl DataDir {
         std::fs::read_to_string(self.path.join(OLDER_COPY)).ok()
     }
 
-    /// Forbids all later starts from the directory `path`, and records the reason `why`.
+    /// Marks the data directory `path` as unusable, so that no node can start from it again. The marker file contains
+    /// the reason `why`.
     pub fn refuse(path: &Path, why: &str) {
         let why = format!("{why} (noted in {})", path.join(OLDER_COPY).display());
         if let Err(error) = std::fs::write(path.join(OLDER_COPY), why) {

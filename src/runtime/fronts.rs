@@ -19,7 +19,7 @@ use crate::kafka::{Kafka, Session as KafkaSession};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 
-/// A protocol of the embedding program, and its listen address.
+/// A custom wire protocol that an application serves alongside Kafka when it uses Highwater as a library.
 #[derive(Clone)]
 pub struct Protocol {
     /// The listen address, or `None` for an in-process protocol, whose only client is the embedding program.
@@ -138,8 +138,8 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
     }
 }
 
-/// Runs `call` with the `Cx<F>` that the protocol `F` needs. This context is a copy of `cx`, except that it collects
-/// actions in `acts`. The actions are moved into `cx` when `call` returns.
+/// Runs the callback with `cx` converted to the context type of the protocol handler `F`. Actions that the callback
+/// requests are buffered in `acts`, and then moved to `cx`.
 fn call<F, T>(cx: &mut Cx<'_, Fronts>, acts: &mut Vec<Act<F>>, call: impl FnOnce(&mut Cx<'_, F>) -> T) -> T
 where
     F: Front<View = Arc<Image>, Request = Request>,
@@ -149,16 +149,18 @@ where
     result
 }
 
-/// All protocols of one shard.
+/// The client protocol handlers of one shard: the Kafka handler, plus any handlers from the program that embeds
+/// Highwater.
 pub struct Fronts {
     kafka: Kafka,
     kafka_acts: Vec<Act<Kafka>>,
     /// The number of Kafka listeners. They have the lowest listener indexes. The other listeners serve the embedding
     /// program's protocols.
     kafka_listeners: u8,
-    /// The protocols of the embedding program. Protocols with a listen address come before the in-process protocol.
+    /// The protocol handlers from the program that embeds Highwater. The list starts with the handlers that listen on
+    /// an address. The handler for in-process clients, if any, is last.
     own: Vec<Box<dyn Own>>,
-    /// The index in `own` of the in-process protocol. That protocol's only client is the embedding program.
+    /// Index in `own` of the protocol that serves in-process clients instead of a socket, if there is one.
     inside: Option<usize>,
 }
 
@@ -169,8 +171,11 @@ impl fmt::Debug for Fronts {
 }
 
 impl Fronts {
-    /// Creates the protocols of `shard`. The first `kafka_listeners` listeners serve Kafka. The remaining listeners
-    /// serve the protocols in `own`, in order.
+    /// Creates the protocol handlers for `shard`.
+    ///
+    /// - `kafka_listeners` is the number of listeners that serve Kafka. These listeners have the lowest indexes.
+    /// - `own` lists the custom protocols of the program that embeds Highwater. The remaining listeners serve these
+    ///   protocols, in order.
     pub fn new(kafka: Kafka, kafka_listeners: u8, own: &[Protocol], shard: ShardId) -> Self {
         let inside = own.iter().position(|protocol| protocol.address.is_none());
         let own = own.iter().map(|protocol| (protocol.make)(shard)).collect();
@@ -178,12 +183,13 @@ impl Fronts {
     }
 }
 
-/// A client's session. For a protocol other than Kafka, it includes that protocol's index in `Fronts::own`.
+/// The state of one client connection, for Kafka or for a custom protocol.
 #[expect(clippy::large_enum_variant, reason = "most sessions are Kafka's, and a box would cost each request")]
 pub enum Session {
     /// The session of a Kafka client.
     Kafka(KafkaSession),
-    /// The index of one of the embedding program's protocols, and its type-erased session.
+    /// The session of a client that uses a custom protocol. The fields are the protocol's index and the type-erased
+    /// session state.
     Own(usize, Box<dyn Any>),
 }
 

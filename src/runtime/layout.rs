@@ -41,7 +41,8 @@ pub struct Partition {
 }
 
 impl Layout {
-    /// Lists all partitions, or only those that are being reassigned. The counts always cover all partitions.
+    /// Builds the replica layout from the cluster metadata. With `only_moving`, the partition list holds only
+    /// partitions that are being reassigned. Totals, such as replicas per node, still cover all partitions.
     pub fn of(image: &Image, placement: Placement, only_moving: bool) -> Self {
         let nodes = image.nodes.iter().map(|(id, info)| {
             let (is_up, takes_replicas) = (info.is_active(), info.takes_replicas());

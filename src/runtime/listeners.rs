@@ -61,8 +61,8 @@ pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound
     all
 }
 
-/// Returns the listeners to store in the metadata. The list is empty if PLAINTEXT is the only listener, because the
-/// node's registration already describes that listener.
+/// Returns the named listeners to advertise in the cluster metadata. Returns an empty list if PLAINTEXT is the only
+/// listener, because the metadata has a separate field for that address.
 pub(super) fn named(bound: &[Bound]) -> Vec<Advertised> {
     match bound {
         [only] if only.advertised.name == DEFAULT_LISTENER => Vec::new(),

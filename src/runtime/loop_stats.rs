@@ -16,12 +16,14 @@ use tokio::sync::Notify;
 /// Lower bound of the histograms, in ns. The upper bound is [`NANOS_MAX`].
 const NANOS_MIN: u64 = 1_000;
 const NANOS_MAX: u64 = 60_000_000_000;
-/// The timer that measures event loop lag is set to fire this long after a loop iteration.
+/// Duration of the test sleep that follows a loop iteration. The time by which the sleep overruns is recorded as event
+/// loop lag.
 const PROBE_AFTER: Duration = Duration::from_millis(5);
-/// Maximum number of unapplied commits that are timed per shard. Further commits are not measured.
+/// Maximum number of pending commit-to-apply latency measurements per shard. Further commits are not measured.
 const COMMITS_MAX: usize = 1024;
 
-/// Delays of the control core since its start. Times are in ns.
+/// Latency histograms kept by the node's control core, in ns, since startup. They cover its event loop lag, and the
+/// time until metadata changes reach the shards.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LoopStats {

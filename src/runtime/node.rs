@@ -1,4 +1,4 @@
-//! Commands to the control core, the snapshot of its state, and the errors that end a node.
+//! The types for talking to a running node's control core: commands, status reports and fatal errors.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -61,7 +61,7 @@ pub enum Command {
     },
     /// Changes the gossip keys of this node. The reply is a message for the operator.
     Keys {
-        /// The key to install, use or remove.
+        /// What to do with a gossip key: install it, start using it, or remove it.
         change: KeyChange,
         /// Receives a confirmation, or the reason why the change failed.
         reply: oneshot::Sender<Result<String, String>>,
@@ -75,7 +75,7 @@ pub enum Command {
     SetLimits {
         /// The new configuration.
         config: Box<Config>,
-        /// Receives a reply when the limit has been queued for the shards.
+        /// Signals that the new rate limit has been queued for the shards.
         reply: oneshot::Sender<()>,
     },
     /// Reads the cluster's secrets again, and uses them from now on.

@@ -1,5 +1,5 @@
-//! Builds the replies to [`Request::Operation`](crate::metadata::request::Request::Operation) that describe the log
-//! directory or confirm a node's removal. This code runs on the control core.
+//! Builds the replies for two kinds of [`Request::Operation`](crate::metadata::request::Request::Operation): describing
+//! the log directory, and removing a node.
 
 use std::path::PathBuf;
 

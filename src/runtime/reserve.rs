@@ -11,7 +11,8 @@ use std::path::Path;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 const NAME: &str = "reserve";
-/// Size of the reserved space in bytes. This is far more than the node writes to its databases at startup.
+/// Size in bytes of the file that reserves disk space. On a full disk, the node releases this space so that it can
+/// still start. The size far exceeds what the node writes to its databases at startup.
 const BYTES: u64 = 4 * 1024 * 1024;
 
 /// Reserves disk space if enough is free. On a full disk, releases the reserve so that the node can start.

@@ -42,7 +42,7 @@ use crate::runtime::fronts::Fronts;
 
 const MAKING: &str = "resharding";
 const MADE: &str = "resharded";
-/// The name of the file that holds the new number of shards. The file is in the folder [`MADE`].
+/// Name of the file, inside the [`MADE`] directory, that stores the new number of shards.
 const COUNT: &str = "shards";
 /// Polling interval while waiting for the shards to exit.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);

@@ -38,7 +38,7 @@ pub struct Restored {
     pub failures: Vec<String>,
 }
 
-/// An object to restore, such as a topic that the cluster lacks. `requests` creates the object.
+/// An object to restore, such as a missing topic, together with the requests that create it.
 struct Item {
     kind: &'static str,
     name: String,

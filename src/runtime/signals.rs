@@ -22,7 +22,8 @@ impl StopSignals {
         Self::catch(!ignores_hangup(&status))
     }
 
-    /// Works like [`Self::take`], but catches SIGHUP even under `nohup`. Use it if the process reloads on SIGHUP.
+    /// Begins to catch the signals, always including SIGHUP. Use this if the process reloads on SIGHUP. In contrast,
+    /// [`Self::take`] leaves SIGHUP ignored under `nohup`.
     ///
     /// # Errors
     /// See [`Self::take`].

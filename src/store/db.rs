@@ -78,7 +78,8 @@ impl Db {
         Ok(txn.commit()?)
     }
 
-    /// Reads the identity that was written last. The tables must exist.
+    /// Reads the node's stored identity, such as its cluster id and node id. Returns `None` if no identity has been
+    /// stored. The database must already be initialized.
     pub fn identity(&self) -> Result<Option<Identity>, Failure> {
         let txn = self.database().begin_read()?;
         match txn.open_table(BODIES)?.get(IDENTITY_KEY)? {

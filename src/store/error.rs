@@ -33,7 +33,7 @@ pub enum StoreError {
         /// The error message of the operating system or the database.
         reason: String,
     },
-    /// Stored data is corrupt or incomplete.
+    /// A stored file, such as a database or a Raft snapshot, is corrupt or incomplete.
     #[error(
         "{}: damaged: {reason}. Restore the whole data directory from one copy", file.display()
     )]

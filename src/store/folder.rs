@@ -17,13 +17,13 @@ use rustix::io::Errno;
 
 use super::direct::DirectFile;
 
-/// Number of bytes written to a database's write-ahead file between two flushes of its main file. Opening the database
-/// replays up to this many bytes.
+/// Size of a database's write-ahead file in bytes. The database's main file is flushed whenever the write-ahead file is
+/// full. Opening the database replays up to this many bytes.
 pub const ROUND_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Size in bytes of a new Raft journal, the write-ahead file of the database that stores the Raft log. When the journal
-/// is full, one transaction applies its changes to the database. With a journal of this size, the transaction blocks
-/// the database for a few milliseconds.
+/// Size in bytes of a newly created journal, which is the write-ahead file for the Raft log. When the journal is full,
+/// one transaction moves the journal's contents into the log's database. At this size, the transaction blocks the
+/// database for a few milliseconds.
 const JOURNAL_BYTES: u64 = 512 * 1024;
 
 /// A folder with files. Creating, renaming or removing a file becomes durable when the folder is synced.
@@ -37,7 +37,8 @@ pub trait Folder: Debug + Send + Sync + 'static {
     /// Opens a file for synchronous writes: each write is durable when it returns. Creates the file if it is missing.
     /// Offsets, lengths and memory addresses of writes must be multiples of 4 KiB.
     fn direct(&self, name: &str) -> io::Result<Backend>;
-    /// Returns how many bytes are written to a database's write-ahead file before its main file is flushed.
+    /// Returns the size in bytes to use for a database's write-ahead file. The database's main file is flushed whenever
+    /// the write-ahead file is full.
     fn round_bytes(&self) -> u64 {
         ROUND_BYTES
     }

@@ -24,9 +24,11 @@ pub struct Identity {
     pub disk: DiskId,
     /// The nodes that formed the cluster, or empty if this node formed it alone.
     pub founders: Founders,
-    /// The node's registration epoch (Kafka's broker epoch) at its last clean shutdown, when all data was flushed. The
-    /// node uses it as proof of that shutdown (rule R27 in `shards/README.md`). The proof stays valid across restarts
-    /// until the node next registers with the controller, because an unregistered node changes no partition data.
+    /// The clean shutdown marker: the broker epoch in which the node stopped with all data flushed. The marker proves
+    /// to the controller that the node lost no records (rule R27 in `shards/README.md`).
+    ///
+    /// Only a new registration invalidates the marker. A restart alone does not, because an unregistered node changes
+    /// no partition data.
     pub clean_stop: Option<RegistrationEpoch>,
 }
 

@@ -1,27 +1,33 @@
 //! The node's local database. It stores the node's identity and the partition-to-shard mapping. Cluster metadata is
 //! stored separately, in the Raft log.
 //!
-//! A dedicated thread writes and flushes, so that no flush blocks the control core. One
-//! flush covers all pending writes.
+//! A dedicated thread writes and flushes, so that no flush blocks the control core. One flush covers all pending
+//! writes.
 //!
-//! The table below lists the on-disk formats in the data directory. For the partition logs, see
-//! [`highwater_shards::log`] instead. The last column gives the first commit that wrote each format. A release can open
-//! files written by that commit or any later one. A new version needs a new line in this table and a migration.
+//! The table lists the on-disk formats in the data directory, except for the partition logs
+//! ([`highwater_shards::log`]). The last column gives the Git commit that introduced the format. Releases can read
+//! files written by that commit or any later one. A new format version needs a new row and a migration.
 //!
-//! | file | version | written from commit |
+//! | data | format version | since Git commit |
 //! |---|---|---|
 //! | data directory as a whole | 1 | 4281d30 |
 //! | `metadata.redb` | 2 | 4281d30 |
 //! | `raft/log.redb` | 2 | 4281d30 |
-//! | entries of the metadata log | 2 | 4281d30 |
-//! | entries with `LoseDisk` or `ChangeGroups`, once all nodes support them | 2 | e062b81, a8888ef |
-//! | `*-ahead`, `raft/log.journal`, `gossip-keys` | 1 | 4281d30 |
+//! | write-ahead files (`*-ahead`), `raft/log.journal`, `gossip-keys` | 1 | 4281d30 |
 //! | `raft/log.mark`, which may be missing | 1 | 3b82dd9 |
-//! | `residents/*`, and the folder of a Raft store | 1 | 17d335f |
-//! | snapshot of the metadata | 3 | 4281d30 |
+//! | snapshots of an embedding application's state (`residents/*`) | 1 | 17d335f |
+//! | directory of an application's own Raft state machine (`raft::Store`) | 1 | 17d335f |
+//! | metadata log entries | 2 | 4281d30 |
+//! | log entries with `LoseDisk` or `ChangeGroups`, once all nodes support them | 2 | e062b81, a8888ef |
+//! | log entries for the key-value store, from feature level 4 on | 2 | 9c36dd8 |
+//! | log entries for the features of level 5 | 2 | b4a94f8 to 102a49e |
+//! | metadata snapshot | 3 | 4281d30 |
 //! | snapshot with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
-//! | snapshot and entries with the key-value space, from feature level 4 on | snapshot 5, entries 2 | 9c36dd8 |
-//! | snapshot and entries with listeners, users, ACLs, quotas and drains, from level 5 on | snapshot 6, entries 2 | b4a94f8 to 102a49e |
+//! | snapshot with the key-value store, from feature level 4 on | 5 | 9c36dd8 |
+//! | snapshot with the features of level 5 | 6 | b4a94f8 to 102a49e |
+//!
+//! Feature level 5 adds listeners, users, ACLs, quotas and node draining. Its rows give a range of Git commits, because
+//! these features were added one by one.
 //!
 //! [`FeatureLevel::GROUPS`]: crate::metadata::image::FeatureLevel::GROUPS
 
@@ -57,16 +63,18 @@ pub struct StoreConfig {
     pub data_dir: PathBuf,
     /// The configured node id. A store that belongs to another node is refused.
     pub node: NodeId,
-    /// The configured cluster id. If it is `None`, an existing store keeps the id it has. A store that still has no id
-    /// gets a random id, unless `forms` is true.
+    /// The configured cluster id. If this is `None`, the id is chosen as follows:
+    /// - A store that already has an id keeps that id.
+    /// - A standalone node generates a random id.
+    /// - A node of a multi-node cluster gets its id later, when it forms or joins the cluster.
     pub cluster_id: Option<String>,
     /// Random bytes from which a standalone node generates its cluster id.
     pub entropy: [u8; 16],
-    /// True if the node will bootstrap or join a multi-node cluster. Such a node has no cluster id until it has done
-    /// so.
+    /// True if the node will bootstrap or join a multi-node cluster. The store then generates no cluster id itself.
     pub forms: bool,
-    /// The incarnation number that a new store starts with. The cluster tells a node's runs apart by this number. So if
-    /// a node has lost its store, this number must be higher than any that the node used before.
+    /// The initial value of the node's incarnation number (its start counter) in a new store. The cluster uses this
+    /// number to distinguish successive runs of a node. After the loss of a store, the value must exceed every
+    /// incarnation number that the node used before.
     pub first_life: Incarnation,
 }
 
@@ -77,8 +85,9 @@ impl StoreConfig {
     }
 }
 
-/// Begins a write transaction with two-phase commit, which flushes the data before the commit takes effect. Without
-/// two-phase commit, redb would silently roll back a transaction whose data is later found damaged.
+/// Begins a write transaction with redb's two-phase commit enabled.
+///
+/// Otherwise redb would mistake damaged data for an interrupted commit, and silently roll the commit back.
 pub(crate) fn begin_write(
     database: &redb::Database,
 ) -> Result<redb::WriteTransaction, redb::TransactionError> {

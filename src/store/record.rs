@@ -1,26 +1,31 @@
-//! The record framing shared by a database's write-ahead file and the Raft journal. This module does no I/O.
+//! The record format shared by the Raft journal and the write-ahead files of the redb databases. Does no I/O.
 //!
 //! A record begins at a block boundary with `[magic u32][crc u32][owner][round u64][number u64][length]`. The body
-//! follows, padded with zeros to the next block boundary. Numbers are little endian. `crc` is the CRC-32C of the bytes
-//! from `owner` to the end of the body. The sizes of `owner` and `length` depend on the file.
+//! follows, padded with zeros to the next block boundary. Integers are little endian.
+//!
+//! - `crc` is the CRC-32C of the bytes from `owner` to the end of the body.
+//! - `owner` is the id of the log that wrote the record. A database's write-ahead file omits this field.
+//! - `round` increases each time writing wraps around to the start of the file.
+//! - `number` is the record's sequence number within the round.
+//! - `length` is the body's length in bytes. The size of this field depends on the file.
 
 use crc_fast::{CrcAlgorithm, checksum};
 
 use super::direct::BLOCK;
 
-/// The record framing of one file. `OWNER` and `LENGTH` are the sizes in bytes of the header fields `owner` and
-/// `length`.
+/// Encodes and decodes the records of one file. The parameters are the sizes of two header fields, in bytes: `OWNER`
+/// for the log's id, and `LENGTH` for the body's length.
 #[derive(Clone, Copy)]
 pub struct Framing<const OWNER: usize, const LENGTH: usize> {
     pub magic: [u8; 4],
-    /// Identifies the log that the file belongs to. Records of another owner are not valid.
+    /// The id of the log that owns the file. A record with a different id in its header is not valid.
     pub owner: [u8; OWNER],
 }
 
 pub struct Record<'a> {
     /// The round in which the record was written. A new round begins whenever writing restarts at the file's start.
     pub round: u64,
-    /// The record's sequence number within its round, starting at 0.
+    /// The record's sequence number. Resets to 0 when the file wraps around.
     pub number: u64,
     pub body: &'a [u8],
 }
@@ -58,8 +63,7 @@ impl<const OWNER: usize, const LENGTH: usize> Framing<OWNER, LENGTH> {
         is_whole.then(|| Record { round, number: integer(number), body: &record[Self::HEAD..] })
     }
 
-    /// Reads `round` from the record header at the start of `bytes`, even if the record is damaged. The round tells
-    /// which pass over the file wrote the record.
+    /// Returns the file's wraparound counter from the record header at the start of `bytes`. Does not check the CRC.
     pub fn claimed_round(&self, bytes: &[u8]) -> Option<u64> {
         let head = bytes.get(..Self::HEAD)?;
         let is_ours = head.starts_with(&self.magic) && head[8..Self::ROUND_AT] == self.owner;

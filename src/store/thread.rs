@@ -21,8 +21,10 @@ use crate::control::{Input, KeepId, Placements};
 use crate::metadata::image::Incarnation;
 use crate::raft::DiskId;
 
-/// Capacity of the thread's queue. A small queue is enough, because the control core has at most one write of the
-/// partition-to-shard mapping in flight.
+/// Capacity of the work queue of the store's writer thread, in requests.
+///
+/// The queue never fills up. At most one write of the partition-to-shard mapping is in flight, and writes of the node's
+/// identity are rare.
 const WORK_MAX: usize = 16;
 /// Interval between attempts to open the database again while the disk is full.
 const REOPEN_EVERY: Duration = Duration::from_secs(1);
@@ -30,7 +32,7 @@ const REOPEN_EVERY: Duration = Duration::from_secs(1);
 /// An event that the store's thread reports to the control core.
 #[derive(Debug)]
 pub enum StoreEvent {
-    /// The result of a write to the partition-to-shard mapping.
+    /// A write of partition placements succeeded or failed. Pass the value on to the control state machine.
     Input(Input),
     /// The identity write queued by [`Store::keep_cluster`] is now durable.
     ClusterKept,
@@ -51,7 +53,8 @@ pub struct Store {
     thread: Option<JoinHandle<()>>,
 }
 
-/// A store that is open, but has not yet recorded this run of the node.
+/// A store that has been opened, but not started. Starting the store writes the node's new incarnation number and
+/// spawns the writer thread.
 pub struct Found {
     config: StoreConfig,
     db: Db,
@@ -60,7 +63,7 @@ pub struct Found {
     pub identity: Option<Identity>,
 }
 
-/// Opens the store in the data directory, which has to exist, or creates it there.
+/// Opens the store, or creates a new store if the data directory has none. The data directory must already exist.
 ///
 /// # Errors
 ///
@@ -110,9 +113,11 @@ fn check_identity(config: &StoreConfig, known: &Identity, file: &Path) -> Result
 }
 
 impl Found {
-    /// Records this run of the node under a new incarnation number. Then starts the store's thread, which calls
-    /// `events` with each event. `disk` is the data directory's id, as recorded in the Raft log. `log_is_new` is true
-    /// if that log is empty.
+    /// Writes the node's new incarnation number to the store, and starts the store's writer thread.
+    ///
+    /// - `disk` is the data directory's id, as recorded in the Raft log. The store must hold the same id.
+    /// - `log_is_new` is true if the Raft log is empty.
+    /// - `events` is the callback through which the thread reports its results.
     ///
     /// # Errors
     ///
@@ -161,9 +166,10 @@ impl Store {
         self.send(Work::Placements { id, changes });
     }
 
-    /// Queues a write of the node's identity, which includes its cluster id. [`StoreEvent::ClusterKept`] reports when
-    /// the write is durable. The node calls this after it has formed or joined its cluster, and again to record a clean
-    /// shutdown. Dropping the store also waits for this write, unless the disk is full.
+    /// Queues a write of the node's identity, which includes the cluster id and the clean shutdown marker.
+    ///
+    /// [`StoreEvent::ClusterKept`] reports when the write is durable. Dropping the store blocks until then, unless the
+    /// disk is full.
     pub fn keep_cluster(&mut self, identity: Identity) {
         self.send(Work::Cluster(Box::new(identity)));
     }

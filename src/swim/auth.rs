@@ -1,8 +1,7 @@
 //! Datagram framing and authentication. A header gives the sender and a sequence number. A trailing tag authenticates
 //! the datagram and binds it to its receiver.
 //!
-//! This module runs on the control core and is pure. A "boot" is one run of a member's process, identified by a random
-//! id.
+//! This module does no I/O. A "boot" is one run of a member's process, identified by a random id.
 //!
 //! | bytes | |
 //! |---|---|
@@ -10,7 +9,7 @@
 //! | 1 | key id |
 //! | 8 | sender's id |
 //! | 8 | sender's boot |
-//! | 8 | sequence number; the sender counts separately for each boot of each receiver |
+//! | 8 | sequence number, counted per receiving process |
 //! | ... | body |
 //! | 16 | tag: HMAC-SHA256, truncated to 16 bytes |
 //!
@@ -20,6 +19,7 @@
 //!
 //! Numbers are little endian. The tag covers all preceding bytes, plus three values that are not sent: the cluster
 //! name, the receiver's id and the receiver's boot.
+//! A join request has no known receiver, so its tag covers placeholders for the last two values.
 //!
 //! In an encrypted datagram, all bytes between the key id and the tag are encrypted with AES-256-CTR. The tag is
 //! computed over the plaintext and serves as the initial counter. This is the SIV construction (Rogaway, Shrimpton
@@ -64,7 +64,7 @@ pub enum Reject {
     UnknownBoot,
     /// The datagram is authentic, but its body cannot be decoded.
     Malformed,
-    /// The datagram is an unexpected handshake message: a challenge, its echo, or a join request.
+    /// The datagram is an unsolicited or outdated handshake message.
     Unasked,
     /// The datagram requests an indirect probe, and this member refuses. Either a relay limit is reached, or the sender
     /// or the target is not a live member.
@@ -210,7 +210,7 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// Returns a window in which all sequence numbers up to `number` count as received.
+    /// Creates a replay protection window that rejects all sequence numbers up to and including `number`.
     pub(super) fn from(number: u64) -> Self {
         Self { highest: number, seen: u128::MAX }
     }

@@ -69,22 +69,22 @@ pub struct Extensions {
     pub buddy: bool,
     /// Restarts a member's suspicion timer when the member is suspected again at a higher incarnation.
     pub fresh_timer: bool,
-    /// Corrects stale rumors. An update may claim, with an outdated incarnation, that a member is suspect or dead. The
-    /// receiver then gossips the member's current state.
+    /// Corrects stale rumors. On hearing an outdated claim that member A is suspect or dead, this member gossips A's
+    /// current state.
     pub reassert: bool,
     /// Restarts a suspect's suspicion timer when a datagram arrives from the suspect, since that is a sign of life.
     pub evidence_veto: bool,
-    /// Keeps `local_health` from slowing the survivors' probes when many members crash at once. Normally, each failed
-    /// probe adds a penalty that slows the prober. This extension adds three rules:
-    /// - There is no penalty if most relays of the indirect probes reply with a nack, which shows that the prober's
-    ///   network works.
-    /// - If fewer relays reply, but other members also suspect the target, the penalty is reduced.
-    /// - Suspects are not asked to be relays.
+    /// Avoids slowing this member's probes when the fault lies with other members.
+    ///
+    /// Lifeguard penalizes each failed probe by slowing the prober. This extension changes three things:
+    /// - No penalty applies if most indirect probers answer with a nack, which shows that the network works.
+    /// - Otherwise, the penalty is reduced if other members also suspect the target.
+    /// - Suspects are not asked to probe indirectly.
     pub fair_health: bool,
     /// Makes a few members probe a suspect as soon as they hear of the suspicion. If the suspect has crashed, this
     /// confirms the crash sooner. If it is alive, it gets to refute the suspicion sooner.
     pub second_opinion: bool,
-    /// Keeps stalls of this process from counting towards probe or suspicion timeouts.
+    /// Extends probe and suspicion timeouts by the time that this process was stalled.
     pub stall_aware: bool,
     /// A member that receives no datagrams assumes a local fault. For a limited time it raises no suspicions, and its
     /// suspicion timers are paused.

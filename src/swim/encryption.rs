@@ -1,15 +1,19 @@
-//! Decides which datagrams are encrypted. The members of a cluster may run different releases and settings.
+//! Decides which datagrams are encrypted, in a cluster whose members may run different releases and settings.
 //!
-//! This module runs on the control core and is pure. Each time a member starts, it generates a boot id. The upper 24
-//! bits of this id encode the member's encryption setting, and the other 40 bits are random. All releases, even those
-//! without encryption, forward other members' boot ids unchanged.
+//! Each member announces its encryption setting in its boot id, a 64-bit number that it generates at every start. The
+//! upper 24 bits encode the setting, and the other 40 bits are random. All releases forward boot ids unchanged, even
+//! releases without encryption.
 //!
-//! A sender needs the receiver's boot id to compute the authentication tag. Since that id contains the receiver's
-//! setting, no negotiation is needed. Even the first datagram can be encrypted, and an attacker without the key cannot
-//! force a downgrade.
+//! A datagram's authentication tag covers the receiver's boot id. So a sender always knows that id, and with it the
+//! receiver's setting. This has two benefits:
 //!
-//! A member without encryption support has a fully random boot id. The chance that such an id looks like a valid
-//! setting is one in eight million.
+//! - No negotiation is needed, so even the first datagram can be encrypted.
+//! - An attacker without the key cannot force a downgrade.
+//!
+//! A member without encryption support has a fully random boot id. With a chance of one in eight million, that id looks
+//! like a valid setting. Other members may then send encrypted datagrams that the member cannot read.
+//!
+//! This module does no I/O.
 
 const RANDOM_BITS: u32 = 40;
 const MARK_ACCEPTS: u64 = 0xe7_c35a;
@@ -19,7 +23,7 @@ const MARK_WANTS: u64 = 0xe7_c35b;
 /// setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Encryption {
-    /// Encrypts only if the other node requests it.
+    /// Does not request encryption, but agrees to encrypt if the other node requests it.
     Off,
     /// Encrypts whenever the other node supports it.
     #[default]
@@ -36,7 +40,7 @@ impl Encryption {
     }
 }
 
-/// Builds a boot id (the id of one process run) from `random`, with `setting` encoded in its upper bits.
+/// Builds the random id of this process run. The id's upper bits advertise the encryption setting to peers.
 pub(super) fn boot_id(setting: Option<Encryption>, random: u64) -> u64 {
     let mark = match setting {
         None => return random,
@@ -46,8 +50,10 @@ pub(super) fn boot_id(setting: Option<Encryption>, random: u64) -> u64 {
     (mark << RANDOM_BITS) | (random >> (u64::BITS - RANDOM_BITS))
 }
 
-/// Whether to encrypt a datagram. `own` is the sender's setting. `to_boot` is the receiver's boot id, which encodes the
-/// receiver's setting.
+/// Whether to encrypt a datagram, given the encryption settings of both ends.
+///
+/// - `own` is the sender's setting.
+/// - `to_boot` is the receiver's boot id, whose upper bits encode the receiver's setting.
 pub(super) fn applies(own: Option<Encryption>, to_boot: u64) -> bool {
     let other = match to_boot >> RANDOM_BITS {
         MARK_ACCEPTS => Some(Encryption::Off),

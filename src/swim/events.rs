@@ -20,7 +20,7 @@ pub enum Input<'a> {
     },
     /// The deadline returned by [`poll_timeout`](super::Membership::poll_timeout) has been reached.
     Timeout,
-    /// Joins a cluster through these addresses, with retries. The addresses replace earlier seeds.
+    /// Joins a cluster through the given seeds, with retries. Replaces the seeds of any earlier join.
     Join {
         /// Addresses of members to contact.
         seeds: Vec<SocketAddr>,
@@ -128,8 +128,9 @@ pub struct MemberView<'a> {
 pub struct SwimStats {
     /// Probes that this member started, excluding those on behalf of others.
     pub probes: u64,
-    /// Probes of live members that ended without a direct or indirect ack. Probes counted in `probes_void` are
-    /// excluded.
+    /// Probes that got neither a direct nor an indirect ack. A probe is not counted if:
+    /// - the target had already left or been declared dead, or
+    /// - this process was stalled, or was receiving no datagrams at all.
     pub probes_failed: u64,
     /// Unanswered probes that were not held against the target, because this process was stalled or was receiving no
     /// datagrams at all.
@@ -142,7 +143,7 @@ pub struct SwimStats {
     pub indirect_probes: u64,
     /// Pings that this member sent on behalf of other members.
     pub relays: u64,
-    /// Times that this member marked another as a suspect, after its own probe or through gossip.
+    /// Number of times that this member marked a peer as suspect, after a failed probe or through gossip.
     pub suspicions: u64,
     /// Times that an additional member confirmed an existing suspicion.
     pub confirmations: u64,
@@ -150,7 +151,7 @@ pub struct SwimStats {
     pub refutations: u64,
     /// Times that this member restarted a suspicion timer, because it received a datagram from the suspect.
     pub vetoes: u64,
-    /// Times that this member queued a member's current state for gossip, to correct an outdated update.
+    /// Number of outdated rumors that this member corrected by gossiping a peer's current state.
     pub reassertions: u64,
     /// Times that this member marked another as dead, after a local suspicion timeout or through gossip.
     pub deaths: u64,

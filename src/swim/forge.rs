@@ -1,6 +1,6 @@
 //! Forges datagrams with the cluster's key, for black-box tests of a [`Membership`].
 //!
-//! This module runs on the control core and is pure. Production code does not use it.
+//! Production code does not use this module.
 
 use super::Membership;
 use super::auth::{FRAME_BYTES, TO_ANY};

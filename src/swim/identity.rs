@@ -1,6 +1,4 @@
-//! This module defines a member's id, incarnation and status, and its index in the member table.
-//!
-//! It runs on the control core and is pure.
+//! The basic types that describe a member: id, incarnation, status, and index in the member table.
 
 use siphasher::sip::SipHasher13;
 
@@ -23,8 +21,8 @@ impl Incarnation {
         Self { boot_count: (packed >> 32) as u32, refutation: packed as u32 }
     }
 
-    /// Returns the next incarnation with the same `boot_count`. The `refutation` counter saturates, because a wrapped
-    /// incarnation would compare as older.
+    /// Returns the incarnation with which a member refutes a suspicion: a copy with the `refutation` field incremented.
+    /// The increment saturates, because a wrapped incarnation would compare as older.
     pub(super) fn refuted(self) -> Self {
         Self { refutation: self.refutation.saturating_add(1), ..self }
     }

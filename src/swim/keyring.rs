@@ -20,8 +20,10 @@ use super::Encryption;
 const KEYS_MAX: usize = 4;
 const SECRET_BYTES_MIN: usize = 16;
 const CLUSTER_BYTES_MAX: usize = 255;
-/// The cipher key is derived by computing the MAC of this label. Datagram tags are computed with the same MAC function,
-/// but over input that is always longer than the label. So no tag can reveal the cipher key.
+/// The label whose HMAC is the cipher key.
+///
+/// The same HMAC produces the public datagram tags, so a tag over this label would leak key bytes. The label is
+/// therefore shorter than the input of any tag.
 const CIPHER_LABEL: &[u8] = b"cipher key";
 
 /// Length of a datagram's tag in bytes. The HMAC-SHA256 output is truncated to half its length, as RFC 2104 allows.
@@ -32,7 +34,7 @@ pub struct Keyring {
     cluster: Box<[u8]>,
     /// The installed keys. The first is the primary key, used for sending.
     keys: Vec<Key>,
-    /// The local member's encryption policy; `None` if that member does not support encryption.
+    /// This node's encryption policy. `None` if no policy was set: the node can then neither encrypt nor decrypt.
     pub(super) encryption: Option<Encryption>,
 }
 
@@ -152,14 +154,17 @@ impl Keyring {
         tag
     }
 
-    /// Whether the tag of a received datagram is right. The comparison takes constant time.
+    /// Verifies a received datagram's authentication tag (HMAC) in constant time.
     pub(super) fn verify(&mut self, key: usize, to: u64, to_boot: u64, datagram: &[u8], tag: &[u8]) -> bool {
         let authentic = self.mac(key, to, to_boot, datagram).verify_truncated_left(tag).is_ok();
         self.keys[key].received += u64::from(authentic);
         authentic
     }
 
-    /// Encrypts or decrypts `bytes` with AES-256-CTR. The counter starts at `tag`.
+    /// Encrypts or decrypts `bytes` in place with AES-256-CTR.
+    ///
+    /// - `key` is the index of the key in this keyring.
+    /// - `tag` is the datagram's authentication tag, which also serves as the initial counter block.
     pub(super) fn apply_cipher(&self, key: usize, tag: &[u8; TAG_BYTES], bytes: &mut [u8]) {
         let core = CtrCore::inner_iv_init(&*self.keys[key].cipher, tag.into());
         Ctr128BE::from_core(core).apply_keystream(bytes);

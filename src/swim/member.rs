@@ -1,6 +1,4 @@
-//! One member: its identity, the latest incarnation that is known, and its status.
-//!
-//! This module runs on the control core and is pure.
+//! An entry of the member table: a member's identity, status and latest known incarnation. Does no I/O.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -39,16 +37,15 @@ pub(super) struct Session {
     /// The sequence number of the last datagram that was sent to the peer.
     pub sent: u64,
     pub window: Window,
-    /// Whether a datagram has arrived from the peer. Until one has, the peer may not know this node and may reply with
-    /// a handshake challenge. To prevent amplification attacks, a challenge is never longer than the datagram that it
-    /// answers. So while this is `false`, datagrams to the peer are padded to the length of a challenge.
+    /// Whether a datagram has arrived from the peer. Until then, outgoing datagrams are padded to the size of a
+    /// handshake challenge. To prevent amplification, the peer does not challenge shorter datagrams.
     pub heard: bool,
-    /// Whether the peer must pass a new challenge to prove that its datagrams are not replays. This is needed if the
-    /// peer was removed from the member table earlier, because its replay window was discarded then.
+    /// Whether the peer must repeat the handshake, because its replay protection state was discarded.
     pub doubted: bool,
 }
 
-/// Counts the indirect probes that a member has requested in the current second.
+/// Rate-limits one peer's requests for indirect probes. Counts the requests that this node has accepted from the peer
+/// in the current second.
 #[derive(Debug, Default)]
 pub(super) struct RelayAllowance {
     pub since: Instant,

@@ -113,7 +113,7 @@ impl Members {
         self.hashes[bucket] = self.hashes[bucket].wrapping_sub(digest);
     }
 
-    /// Changes a member's incarnation or status, and keeps the hashes, the probe order and the tombstones up to date.
+    /// Changes a member's incarnation or status. Also updates the anti-entropy hashes, probe order and tombstones.
     pub(super) fn change(&mut self, slot: Slot, now: Instant, change: impl FnOnce(&mut Member)) {
         let was = self.get(slot).status;
         if was.is_live() {
@@ -213,8 +213,9 @@ impl Members {
         }
     }
 
-    /// Returns the time of the oldest tombstone (a record that a member died or left). The tombstone may be stale,
-    /// because its member may be live again.
+    /// Returns when the oldest tombstone (a note that a member died or left) was created, for scheduling the cleanup.
+    ///
+    /// The member may have come back since. That is harmless: the cleanup just runs early.
     pub(super) fn oldest_tombstone(&self) -> Option<Instant> {
         self.tombstones.front().map(|(since, _, _)| *since)
     }

@@ -46,13 +46,12 @@
 //!   member's current state.
 //! - *Evidence.* A datagram from a suspect restarts its suspicion timer.
 //! - *Stalls.* Time in which this process was stalled does not count towards probe or suspicion timeouts.
-//! - *Fair health.* Lifeguard slows down a member whose probes fail. When many members crash at
-//!   once, that would slow down all live members. So a failed probe does not count against the prober
-//!   if most relays cannot reach the target either. Also, suspects are not chosen as relays.
-//! - *Second opinions.* The suspicion timeout becomes short after three other members confirm the suspicion. In a large
-//!   cluster, regular probes take long to provide those confirmations. So each member that learns of a suspicion may
-//!   probe the suspect immediately; on average, six members do. To offset this extra traffic, regular probes skip
-//!   suspects that the prober has already accused.
+//! - *Fair health.* Lifeguard slows down a member whose probes fail, so a mass crash would slow down all survivors.
+//!   Here, a failed probe is not penalized if most indirect probers report the same failure. Suspects are not asked to
+//!   probe indirectly.
+//! - *Second opinions.* About six members probe a new suspect immediately. Even a large cluster thus quickly gets the
+//!   three confirmations that shorten the suspicion timeout. To save traffic, a member's regular probes skip suspects
+//!   whose failure it has already reported.
 //! - *Silence.* If a member has at least two peers and hears from none, it assumes that the fault is local. It then
 //!   raises no suspicions and pauses its suspicion timers, for up to the maximum suspicion timeout.
 //!
@@ -115,7 +114,6 @@ const GREETED_MAX: usize = 256;
 /// Maximum number of outgoing datagrams queued for the driver. Further datagrams are dropped, which the protocol treats
 /// as packet loss.
 const OUTBOX_DATAGRAMS_MAX: usize = 8192;
-/// Maximum number of boot ids kept for members that were removed from the table. A boot id is a random number that a
-/// process picks when it starts. A datagram with one of the kept ids may be a replay, so its sender must repeat the
-/// challenge-response handshake.
+/// Maximum number of removed member processes that are remembered for replay protection. Such a process must repeat the
+/// handshake before its datagrams are accepted again.
 const RETIRED_MAX: usize = 1024;

@@ -13,7 +13,8 @@ pub(super) struct Queue {
     heap: Vec<Entry>,
     /// Maps a member's table index to its position in `heap`, or to [`NOWHERE`] if no update is queued for it.
     places: Vec<u32>,
-    /// Number of entries queued so far. Each new entry is stamped with this count, so newer entries have higher values.
+    /// A logical clock that ticks once for each inserted update. Each new entry is stamped with this clock, so newer
+    /// entries have higher stamps.
     age: u64,
 }
 

@@ -13,8 +13,8 @@ use super::identity::Id;
 
 /// Maximum number of accusers of one suspect that are remembered, including the first.
 const ACCUSERS_MAX: usize = 8;
-/// Maximum number of times that a suspect's own datagrams can restart its suspicion timer. Without a limit, a member
-/// that can send but not receive would never be declared dead.
+/// Maximum number of restarts of one suspicion timer. Unlike in plain SWIM, a datagram from the suspect restarts the
+/// timer. The limit ensures that a member that can only send is still declared dead.
 const VETOES_MAX: u8 = 10;
 
 #[derive(Debug)]
@@ -49,7 +49,8 @@ impl Suspicion {
         true
     }
 
-    /// Returns the latest accuser, whose id is gossiped to other members.
+    /// Returns the member that most recently raised or confirmed the suspicion. Gossip about the suspect carries this
+    /// id.
     pub(super) fn accuser(&self) -> Id {
         self.accusers[self.count - 1]
     }
@@ -81,7 +82,7 @@ impl Suspicion {
         true
     }
 
-    /// Extends the deadline. `by` is how long this process was stalled or received no datagrams.
+    /// Delays the suspicion timeout. `by` is how long this process was stalled or received no datagrams.
     pub(super) fn postpone(&mut self, by: Duration) {
         self.started = self.started + by;
         self.deadline = self.deadline + by;

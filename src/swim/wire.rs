@@ -1,32 +1,38 @@
 //! The body of a datagram: one message, followed by membership updates ("news").
 //!
-//! This module runs on the control core and is pure. Reading borrows from the datagram and allocates nothing. A body
-//! that cannot be read to its end is malformed. Numbers are little endian.
+//! This module does no I/O. Reading borrows from the datagram and allocates nothing. A body that cannot be read to its
+//! end is malformed. Numbers are little endian.
 //!
-//! In the tables below, `view` is a hash of the sender's member list. `boot` is a random id that a member picks each
-//! time its process starts. `1 + n` and `2 + n` mean a length prefix of 1 or 2 bytes, followed by `n` bytes.
+//! Each message and each update begins with a kind byte. In the tables, the number after a field is its size in bytes.
+//! `1 + n` and `2 + n` mean a length prefix of 1 or 2 bytes, followed by `n` bytes.
 //!
-//! | message | its fields after the kind (1 byte), with their lengths in bytes |
-//! |---|---|
-//! | 1 ping, 2 ack | nonce 4, view 4 |
-//! | 3 ask for a probe | nonce 4, target 8 |
-//! | 4 nack | nonce 4 |
-//! | 5 gossip | |
-//! | 6 join | nonce 16 |
-//! | 7 challenge | challenge 16 |
-//! | 8 challenge to a join | the join's nonce 16, challenge 16 |
-//! | 9 echo | challenge 16 |
-//! | 10 hashes | 64 hashes, 4 each |
-//! | 11 page | mask of buckets 8, number of entries 2, and for each entry: id 8, incarnation 8 |
-//! | 12 pull | number of ids 2, and each id 8 |
-//! | 13 records | |
+//! - `view` is a hash of the sender's member table.
+//! - `boot` is a random id that a member picks each time its process starts.
+//! - A *record* describes a member in full. The other updates name a member only by id.
+//! - Kinds 10 to 13 serve anti-entropy, which divides the member table into 64 buckets. A *page* lists members of the
+//!   buckets in its bit mask. A *pull* requests records.
 //!
-//! | news | its fields after the kind (1 byte), with their lengths in bytes |
-//! |---|---|
-//! | 0 padding | |
-//! | 1 alive, 2 suspect record, 3 left record | name 1 + n, incarnation 8, boot 8, address 7 or 19, metadata 2 + n |
-//! | 4 suspect, 5 dead | id 8, incarnation 8, accuser 8 |
-//! | 6 left | id 8, incarnation 8 |
+//! | kind | message | fields |
+//! |---|---|---|
+//! | 1, 2 | ping, ack | nonce 4, view 4 |
+//! | 3 | ask for a probe | nonce 4, target 8 |
+//! | 4 | nack | nonce 4 |
+//! | 5 | gossip | |
+//! | 6 | join | nonce 16 |
+//! | 7 | challenge | challenge 16 |
+//! | 8 | challenge to a join | the join's nonce 16, challenge 16 |
+//! | 9 | echo | challenge 16 |
+//! | 10 | hashes | 64 hashes, 4 each |
+//! | 11 | page | mask of buckets 8, number of entries 2, and for each entry: id 8, incarnation 8 |
+//! | 12 | pull | number of ids 2, and each id 8 |
+//! | 13 | records | |
+//!
+//! | kind | update | fields |
+//! |---|---|---|
+//! | 0 | padding | |
+//! | 1, 2, 3 | record: alive, suspect, left | name 1 + n, incarnation 8, boot 8, address 7 or 19, metadata 2 + n |
+//! | 4, 5 | suspect, dead | id 8, incarnation 8, accuser 8 |
+//! | 6 | left | id 8, incarnation 8 |
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -38,12 +44,13 @@ use super::{METADATA_BYTES_MAX, NAME_BYTES_MAX};
 pub(super) const BUCKETS: usize = 64;
 /// Length of a ping without piggybacked updates, in bytes, including header and tag.
 pub(super) const PING_BYTES: usize = FRAME_BYTES + 9;
-/// Maximum length of a member's record without its name and metadata, in bytes.
+/// Size in bytes of a gossip update that announces a member, excluding the member's name and metadata. The size assumes
+/// an IPv6 address, which is the worst case.
 pub(super) const ALIVE_FIXED_BYTES: usize = 1 + 1 + 8 + 8 + 19 + 2;
 /// Length of a challenge in bytes, including header and tag. A datagram shorter than this is never answered with a
 /// challenge, because a reply must not be larger than its request.
 pub(super) const CHALLENGE_BYTES: usize = FRAME_BYTES + 17;
-/// Length in bytes of a join request, including header and tag. The challenge sent in response has the same length.
+/// Length in bytes of a whole join request datagram. The reply has the same length.
 pub(super) const JOIN_BYTES: usize = FRAME_BYTES + 33;
 pub(super) const PAGE_FIXED_BYTES: usize = FRAME_BYTES + 11;
 pub(super) const PAGE_ENTRY_BYTES: usize = 16;
@@ -108,8 +115,10 @@ pub(super) enum News<'a> {
     Left { id: Id, incarnation: Incarnation },
 }
 
-/// The data that a member has announced about itself. The record also gives the member's status as the sender sees it:
-/// alive, suspect or left.
+/// A gossip update with the full state of one member. Any node may send such an update about any member.
+///
+/// `status` is the sending node's view of the member: alive, suspect or left. All other fields originate from the
+/// member itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record<'a> {
     pub name: &'a str,
@@ -120,7 +129,7 @@ pub(super) struct Record<'a> {
     pub status: Status,
 }
 
-/// A cursor over a datagram's body. Once the message has been read, the cursor iterates over the membership updates.
+/// A cursor over a datagram's body, which holds one message and then membership updates. Iterating yields the updates.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader<'a>(&'a [u8]);
 

@@ -1,5 +1,7 @@
-//! Fuzzes the recovery of a journal. Each file of the corpus is a whole journal: its files one after the other, each of
-//! [`FILE_BYTES`], without the zeros at the end.
+//! Fuzzes the recovery of a journal.
+//!
+//! A fuzz input is the concatenation of a journal's files, each [`FILE_BYTES`] long. The input's trailing zeros are
+//! omitted.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +21,7 @@ use crate::target::{Target, hold, put_crc, u32_at};
 const FILE_BYTES: usize = 8 * SECTOR;
 /// Maximum number of operations that recovery may ask for, whatever the files contain.
 const OPS_MAX: usize = 2_000;
-/// Length of an entry's header. A whole entry with a [`Note`] has [`NOTE_BYTES`].
+/// Length of a journal entry's header, in bytes.
 const ENTRY_HEADER_BYTES: usize = 32;
 const NOTE_BYTES: usize = ENTRY_HEADER_BYTES + 8;
 const CHUNK_HEADER_BYTES: usize = 64;
@@ -103,8 +105,11 @@ fn settle(journal: &mut Journal, files: &mut Files) {
     }
 }
 
-/// Makes a journal of `lives` incarnations with `appends` appends each. With `released`, old files are
-/// released and reused on the way.
+/// Builds a valid journal, and returns its files concatenated.
+///
+/// - `lives` is the number of times that the journal is opened.
+/// - `appends` is the number of batches to append each time.
+/// - `released` says whether old files are freed for reuse during the writing.
 fn make(id: u64, lives: u64, appends: u64, released: bool) -> Vec<u8> {
     let mut files = Files::new();
     let mut base = 0;
@@ -194,7 +199,7 @@ fn recover(files: &mut Files, start: JournalStart, on_damage: OnDamage) -> Resul
     Err(format!("recovery does not end within {OPS_MAX} operations"))
 }
 
-/// Returns the number of the first file, from the headers of a good journal.
+/// Returns the number of a journal's first file. `good` is the concatenation of the undamaged journal's files.
 fn first_no(good: &[u8]) -> Result<u64, String> {
     let mut numbers = good.chunks(FILE_BYTES).enumerate().filter_map(|(i, file)| {
         let header = JournalFile::parse(file.get(..SECTOR)?).ok()?;

@@ -44,10 +44,10 @@ Fuzzes the decoders of the log's files, of gossip and of replication. Every fail
   --write-corpus  writes tests/fuzz/corpus/<target>/ anew, from what the formats write now
 ";
 
-/// Longest time for a run. A run that takes longer is taken to hang.
+/// Time limit for fuzzing one input. If an input takes longer, the fuzzer reports a hang.
 const RUN_MAX: Duration = Duration::from_secs(60);
-/// The memory that a decoder has allocated may never exceed this many
-/// bytes plus [`ALLOCATION_FACTOR`] times the size of its input.
+/// The fixed part of a decoder's memory limit, in bytes. The full limit adds [`ALLOCATION_FACTOR`] bytes for each byte
+/// of the input, and of the corpus file from which the input was made.
 const ALLOCATION_BYTES: u64 = 4 << 20;
 const ALLOCATION_FACTOR: u64 = 32;
 

@@ -23,14 +23,20 @@ use crate::target::{Target, hold, put_crc, u32_at};
 /// position to serve records.
 pub struct Scanned;
 
-/// Returns the name of a segment. Each file of the corpus belongs to a partition of its own, so the decoder must reject
-/// data that was copied from another file.
+/// Returns the name of a segment in partition `index`.
+///
+/// The name seeds the segment's CRCs. Each corpus file has its own partition, so data copied between corpus files must
+/// fail the CRC check.
 fn name(index: u32, generation: u32) -> SegmentName {
     let partition = PartitionId { topic: TopicId(0xabc << 66), index: PartitionIndex(index) };
     SegmentName { partition, base: Offset(50), generation }
 }
 
-/// Makes a segment of `batches` batches with values of `value` bytes. Returns it with its index.
+/// Builds a valid segment file. Returns the file's bytes and its offset index.
+///
+/// - `index` is the partition number.
+/// - `batches` is the number of batches.
+/// - `value` is the size of each record value, in bytes.
 pub fn file(index: u32, generation: u32, batches: u64, value: usize) -> (Vec<u8>, Index) {
     let name = name(index, generation);
     let mut bytes = SegmentHeader { name, begun_ms: 1_700_000_000_000 }.to_bytes().to_vec();
@@ -92,7 +98,7 @@ fn rebuild<'a>(name: &SegmentName, bytes: &'a [u8]) -> Vec<(Frame, &'a [u8])> {
 }
 
 impl Scanned {
-    /// Reads a random window at a random position, as a reader with a wrong index may do.
+    /// Tries to decode a batch from a random byte range of the segment, as a reader with a corrupt index might.
     fn read<'a>(
         rng: &mut Rng,
         name: &SegmentName,

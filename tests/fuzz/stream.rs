@@ -1,8 +1,10 @@
 //! Fuzzes the frames that a follower shard and a leader shard send each other.
 //!
-//! A frame has no CRC of its own, but the batches in it do. So a damaged frame may be read as other messages,
-//! but a follower must accept only batches that were really sent. Whatever is read must be the same after it
-//! is written and read again.
+//! A frame has no CRC, but each batch in it does. So a damaged frame may decode to different messages. The fuzzer
+//! checks two properties:
+//!
+//! - A follower accepts only batches that were really sent.
+//! - Every decoded message survives a round trip through the encoder and the decoder.
 
 use std::sync::LazyLock;
 
@@ -20,7 +22,8 @@ use highwater_sim::rng::Rng;
 
 use crate::target::{Target, hold, u32_at};
 
-/// Fuzzes the decoder [`Messages`] for both directions, and the check of batches by a follower.
+/// The fuzz target for replication frames. It runs the decoder [`Messages`] on both leader messages and follower
+/// messages. It also validates the decoded batches as a follower would.
 pub struct Spoken;
 
 const ENDS: ReadEnds = ReadEnds { high_watermark: Offset(70), log_start: Offset(9) };
@@ -41,8 +44,9 @@ fn batch(number: i64, len: usize) -> Bytes {
     }
 }
 
-/// For each batch in the corpus, the bytes that its CRC covers. Damage may copy a part of one file into another, so a
-/// batch of any file is valid.
+/// The CRC-covered bytes of every batch in the corpus. A follower may accept only these batches.
+///
+/// The list spans all corpus files, because the fuzzer may copy an intact batch from one file into another.
 static SENT: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
     let files = Spoken.generate().into_iter();
     let sent: Vec<Bytes> =
@@ -56,9 +60,11 @@ fn read<M: Message>(frame: &Bytes) -> Vec<M> {
     Messages::new(frame).map_while(Result::ok).collect()
 }
 
-/// Returns the batches that a follower accepts: those of each message, up to the first invalid one. Each
-/// comes with the bytes that its CRC covers. The offset and the epoch are not among them, because a follower
-/// checks those against its log.
+/// Returns the batches in `frame` that a follower would accept. Within each message, reading stops at the first invalid
+/// batch.
+///
+/// Returns each batch's header and CRC-protected bytes. The base offset and leader epoch can change without failing the
+/// CRC; a follower checks them against its log.
 fn batches(frame: &Bytes) -> Vec<(BatchHeader, Bytes)> {
     let mut all = Vec::new();
     for message in read::<FromLeader>(frame) {

@@ -1,8 +1,10 @@
 //! Fuzzes how a member handles datagrams of the membership protocol.
 //!
-//! The corpus holds the datagrams that one member sends to another in a conversation of three members, which is always
-//! the same. Damaged datagrams must have no effect. Datagrams with a valid authentication tag may have any content, and
-//! the member must stay consistent.
+//! The corpus comes from a deterministic run of three members. It holds datagrams that one member sent to another. The
+//! fuzzer mutates these datagrams and checks two cases:
+//!
+//! - If the authentication tag is left wrong, the datagram must have no effect.
+//! - If the tag is recomputed, the datagram may have an effect, but the receiver's state must stay consistent.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,7 +22,7 @@ const MEMBERS: usize = 3;
 const RECEIVER: usize = 0;
 const SENDER: usize = 1;
 const DELAY: Duration = Duration::from_millis(1);
-/// Maximum number of datagrams in answer to one input. They are pages, records and gossip, each limited in number.
+/// Maximum number of datagrams that a member may send in response to one datagram. Sending more fails the test.
 const ANSWERS_MAX: usize = 200;
 
 /// Fuzzes [`Membership::handle`], which decodes and handles datagrams.

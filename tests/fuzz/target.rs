@@ -4,7 +4,8 @@ use highwater_sim::rng::Rng;
 
 use crate::{checkpoint, journal, segment, stream, swim};
 
-/// A decoder with its oracle. To fuzz another decoder, implement this trait and add it to [`targets`].
+/// A fuzz target: a decoder, and the checks that decide whether its output is correct. To fuzz another decoder,
+/// implement this trait and add the new type to [`targets`].
 pub trait Target {
     /// Returns the name of the target and of its corpus folder.
     fn name(&self) -> &'static str;
@@ -15,10 +16,11 @@ pub trait Target {
     /// Corrects the CRCs of a damaged file, as far as its structure can still be recognized.
     fn seal(&self, bytes: &mut [u8]);
 
-    /// Checks the decoder on `bytes`, a damaged copy of `good`: nothing may be read from it that is not in `good`.
+    /// Decodes `bytes`, a damaged copy of the corpus file `good`. Checks that all decoded data also occurs in `good`.
     fn damaged(&self, rng: &mut Rng, good: &[u8], bytes: &[u8]) -> Result<(), String>;
 
-    /// Checks the decoder on `bytes`, which may have any content under valid CRCs: what is read must be consistent.
+    /// Decodes `bytes`, a damaged file whose CRCs were recomputed to match. The decoder cannot detect such damage, so
+    /// this checks only that its output is self-consistent.
     fn hostile(&self, rng: &mut Rng, bytes: &[u8]) -> Result<(), String>;
 }
 
@@ -38,7 +40,9 @@ pub fn hold(holds: bool, why: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why()) }
 }
 
-/// Writes `before` at position `at`, computes the CRC-32C of `bytes`, and overwrites `before` with it. Returns the CRC.
+/// Computes the CRC-32C of `bytes`, stores it at position `at`, and returns it.
+///
+/// The CRC field is first filled with the value of `before`, because the checksum includes that field.
 pub fn put_crc(bytes: &mut [u8], at: usize, before: [u8; 4]) -> [u8; 4] {
     bytes[at..at + 4].copy_from_slice(&before);
     let crc = crc_fast::crc32_iscsi(bytes).to_be_bytes();

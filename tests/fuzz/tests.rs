@@ -1,5 +1,8 @@
-//! Tests the fuzzer itself: the corpus is what the code writes now, the oracles can fail, and damage with corrected
-//! CRCs reaches the code behind the CRC checks.
+//! Tests the fuzzer itself. The tests check that:
+//!
+//! - the stored corpus matches what the encoders currently write
+//! - each fuzz target notices when its decoder returns wrong data
+//! - damaged input with recomputed CRCs gets past the decoder's CRC checks
 
 use super::*;
 use crate::target::u32_at;

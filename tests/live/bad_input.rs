@@ -17,7 +17,8 @@ use crate::wire::{self, Conn, topic_name};
 /// No bad input may make the process grow by more than this.
 const GROWTH_MAX: u64 = 64 << 20;
 
-/// A node with a topic `good`, and its memory before the bad input came.
+/// A running node to which a test sends bad input. The node has a topic named `good` for valid requests. `memory` is
+/// the node's resident memory before any bad input, in bytes.
 struct Victim {
     node: Node,
     _home: Home,
@@ -254,8 +255,8 @@ fn an_unknown_version_of_api_versions_is_answered_in_version_0() {
     victim.unharmed();
 }
 
-/// Produces these bytes, which must be refused, and returns the error. The
-/// connection must stay usable, and nothing may be appended.
+/// Sends `bytes` as the records of a Produce request, and returns the error code. Asserts that the request fails,
+/// appends nothing, and leaves the connection usable.
 fn refusal(victim: &Victim, bytes: &[u8]) -> i16 {
     let mut conn = victim.open();
     let (error, offset) = conn.produce("good", 0, bytes).unwrap();

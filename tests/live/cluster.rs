@@ -1,5 +1,5 @@
-//! Tests clusters of real processes on loopback: how they form, elect a leader after kill -9, let nodes join, remove
-//! and replace nodes, and refuse the wrong ones.
+//! Tests clusters of real processes on loopback. Covers bootstrap, leader election after kill -9, and membership
+//! changes. Also checks that nodes with a wiped disk, a wrong secret or a duplicate id are refused.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,8 @@ use crate::node::{Home, Node, free_port, free_ports, http_get, wait_for, without
 
 const REFUSED: i32 = 1;
 
-/// The homes of nodes 1 to N, with the same seeds and secret.
+/// The directories and settings of a test cluster's nodes 1 to N. All nodes share the same seed nodes and cluster
+/// secret.
 pub struct Fleet {
     pub homes: Vec<Home>,
     pub peers: Vec<u16>,
@@ -21,7 +22,7 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Returns the homes of `seeds` nodes that form a new cluster.
+    /// Prepares a new cluster without starting it. `seeds` is the number of nodes, all of which are seed nodes.
     pub fn new(name: &str, seeds: usize) -> Self {
         let peers: Vec<u16> = (0..seeds).map(|_| free_port()).collect();
         let mut fleet = Self { homes: Vec::new(), peers, seeds, name: name.to_owned() };
@@ -31,7 +32,8 @@ impl Fleet {
         fleet
     }
 
-    /// Adds the home of one more node. Returns its index.
+    /// Prepares the directory and settings for one more node, with the node id `id`. Returns the node's index in the
+    /// fleet.
     pub fn add(&mut self, id: usize) -> usize {
         if self.peers.len() <= self.homes.len() {
             self.peers.push(free_port());

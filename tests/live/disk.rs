@@ -54,8 +54,8 @@ impl SmallDisk {
         }
     }
 
-    /// Makes every later write and flush fail with an I/O error, as on a disk that is gone. Data that was flushed
-    /// before is there again after the next mount.
+    /// Simulates a disk failure: every later write and flush fails with an I/O error. The failure lasts until the next
+    /// mount. Data that was already flushed survives.
     fn die(&self) -> Result<(), String> {
         // This is EXT4_IOC_SHUTDOWN without a flush of the file system's log.
         let script = "import fcntl, os, struct, sys\n\
@@ -76,8 +76,10 @@ fn run(command: &mut Command) -> Result<(), String> {
     if output.status.success() { Ok(()) } else { Err(format!("{command:?}: {}", said.trim())) }
 }
 
-/// Mounts a small disk. Prints why and returns `None` if this machine does not allow it. You can set `HIGHWATER_NO_SKIP=1`,
-/// which makes this a failure.
+/// Mounts a file system of `size` bytes.
+///
+/// If this machine does not allow the mount, prints the reason and returns `None`, so that the test is skipped. With
+/// `HIGHWATER_NO_SKIP=1`, panics instead.
 fn small_disk(home: &Home, size: u64) -> Option<SmallDisk> {
     match SmallDisk::mount(home, size) {
         Ok(disk) => Some(disk),
@@ -105,8 +107,8 @@ fn produce(conn: &mut Conn, n: i64) -> std::io::Result<(i16, i64)> {
     conn.produce("t", 0, &batch(1_700_000_000_000 + n, producer, &[(None, Some(&value(n)))]))
 }
 
-/// Produces records until one fails. Returns the number of acked records, and the Kafka error
-/// if the node still sent one.
+/// Produces records until a request fails. Returns the total number of acked records, and the Kafka error code. The
+/// code is `None` if the connection failed instead.
 fn produce_until_it_fails(node: &Node, mut acked: i64, most: i64) -> (i64, Option<i16>) {
     let Ok(mut conn) = Conn::open(node.client) else { return (acked, None) };
     while acked < most {
@@ -130,8 +132,10 @@ fn check_held(node: &Node, acked: i64) -> i64 {
     i64::try_from(records.len()).unwrap()
 }
 
-/// Checks that the node either sent a Kafka error and goes on, or ended by itself with a message
-/// that contains one of `words`.
+/// Checks how the node reacted to a disk failure.
+///
+/// - If `error` is `Some`, it must be Kafka's storage error or generic server error.
+/// - If `error` is `None`, the node must exit by itself and print one of `words`.
 fn goes_on_or_says(node: &mut Node, error: Option<i16>, words: &[&str]) {
     match error {
         // Error 56 is KAFKA_STORAGE_ERROR, after which clients try again. Error -1 is the general one.
@@ -198,7 +202,8 @@ fn a_node_starts_without_a_free_byte_and_deleting_a_topic_makes_room() {
     delete_on_a_full_disk(Home::new("brimful").small_journal(), &[("segment.bytes", "4194304")]);
 }
 
-/// A journal file that was adopted as a segment frees its space only after a checkpoint releases it from the journal.
+/// Checks that deleting a topic frees disk space even if its segments are journal files that the partition took over
+/// ("adopted"). The journal keeps using such a file until a checkpoint.
 #[test]
 fn deleting_a_topic_of_adopted_files_makes_room_too() {
     delete_on_a_full_disk(

@@ -1,11 +1,14 @@
-//! Tests the examples: README's first program, and a broker of three processes with a node in each.
+//! Tests two example programs that embed the engine:
+//!
+//! - `hello`, the first program in the README
+//! - `broker`, a message service that runs as three processes, each of which embeds one node
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use crate::node::{Home, free_ports, wait_for, without_own_settings};
 
-/// Returns the example's binary, which `cargo test` builds unless it was told to build this test alone.
+/// Returns the path of the example's binary. Builds the binary if it is missing.
 fn example(name: &str) -> PathBuf {
     let folder = PathBuf::from(env!("CARGO_BIN_EXE_highwater")).with_file_name("examples");
     let binary = folder.join(name);

@@ -1,4 +1,9 @@
-//! Kafka's admin APIs on real nodes: a throttled reassignment with routing by core, the quorum, a node's removal, a quota.
+//! Tests Kafka's admin APIs on real nodes:
+//!
+//! - reassigning a partition under a replication throttle, while each core has its own client port
+//! - describing the Raft quorum
+//! - unregistering a node
+//! - setting a producer quota
 
 use highwater::kafka::api::{Call, decode_response, request_frame};
 use highwater::kafka::messages::configs::{AlterConfigsRequest, AlterConfigsResource, AlterableConfig};

@@ -48,8 +48,10 @@ fn mix(mut x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// Returns the value of record `seq` of a lane: the lane, the number, and bytes that are computed from both. Most
-/// values are small, and a few span several sectors, so that a torn write shows wherever it happens.
+/// Returns the value of the record with sequence number `seq` in partition `lane`. The value consists of `lane`, `seq`,
+/// and filler bytes derived from both.
+///
+/// Most values are small, but a few span several sectors. So a torn write is detected wherever it happens.
 fn value(lane: i32, seq: u64) -> Vec<u8> {
     let mut state = mix(seq ^ (u64::from(lane.cast_unsigned()) << 56));
     let filler = match state % 64 {
@@ -125,7 +127,9 @@ impl Lane {
         }
     }
 
-    /// Checks the records of the restarted node against what was acked, seen and left unanswered in this lane.
+    /// Checks the `records` that this partition holds after the node's restart. The records must be intact and in
+    /// order. Every record that was acked, or that a consumer saw, must still be at its offset. A batch whose produce
+    /// request got no answer must be whole or absent.
     fn check(&self, records: &[Record]) {
         let lane = self.number;
         let mut numbers = Vec::with_capacity(records.len());
@@ -175,7 +179,7 @@ impl Lane {
     }
 }
 
-/// Reads a partition until the connection breaks. Returns the offset and the number of each record.
+/// Reads a partition until the connection breaks. Returns each record's offset and the sequence number in its value.
 fn follow(addr: SocketAddr, lane: i32, mut offset: i64) -> Vec<(i64, u64)> {
     let mut seen = Vec::new();
     let Ok(mut conn) = Conn::open(addr) else { return seen };

@@ -80,7 +80,9 @@ fn users_and_acls_are_edited_by_the_command_line_and_survive_a_crash() {
     run(&home, ("admin", "second"), "user list").unwrap();
 }
 
-/// redpanda-data/redpanda#9567 and apache/kafka#23430.
+/// Checks that a new user can log in at every node immediately, even if the user name has special characters.
+///
+/// Reported for other software in redpanda-data/redpanda#9567 and apache/kafka#23430.
 #[test]
 fn a_new_user_of_any_name_logs_in_at_every_node_at_once() {
     let patient = |home| secured(home).set("cluster.raft.election_timeout_ms", "2000");

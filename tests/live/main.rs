@@ -1,8 +1,9 @@
 //! Live tests: they run the real binary as a child process, with real sockets and files, kill -9 and a full disk.
 //!
-//! The tests check only what users and operators of a node can see. No test depends on the speed of the machine: it
-//! polls for what it waits for, and the only deadline, [`node::PATIENCE`], ends a test that hangs. Unmodified clients
-//! in other languages are in `clients/`, run by `clients/run.sh`.
+//! The tests check only what users and operators of a node can see. They poll for conditions, so the machine's speed
+//! does not matter. The only deadline, [`node::PATIENCE`], ends a test that hangs.
+//!
+//! Tests with unmodified clients in other languages are in `clients/`, run by `clients/run.sh`.
 
 #![expect(
     clippy::disallowed_methods,

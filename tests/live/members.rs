@@ -19,7 +19,7 @@ use crate::node::{Home, PATIENCE, http_get, wait_for};
 
 const MEMBERS: usize = 50;
 
-/// What one of the members in this process has seen.
+/// One gossip member's view of the cluster: the members that it considers live, and the deaths that it has observed.
 #[derive(Default)]
 struct Seen {
     live: BTreeSet<String>,
@@ -76,7 +76,7 @@ fn processor_time() -> Duration {
     Duration::new(u64::try_from(time.tv_sec).unwrap(), u32::try_from(time.tv_nsec).unwrap())
 }
 
-/// Lets the members join and idle, then ends one of them, and prints how long everything took.
+/// Benchmarks a gossip cluster. Prints the time to join, the CPU use while idle, and the time to detect a crash.
 async fn measure(what: &str, config: impl Fn(SwimConfig) -> SwimConfig) {
     let (table, tasks) = start(config);
     let join =
@@ -121,7 +121,7 @@ fn members(home: &Home) -> Option<Value> {
     (status == 200).then(|| serde_json::from_str(&body).unwrap())
 }
 
-/// Returns the status of `node`, as the node of `home` sees it by gossip.
+/// Asks one node for the gossip status of another. `home` identifies the node to ask, and `node` the node to look up.
 pub fn status(home: &Home, node: usize) -> Option<String> {
     let view = members(home)?;
     let all = view["members"].as_array().into_iter().flatten();
@@ -356,8 +356,8 @@ fn a_taken_port_and_a_wildcard_are_refused_in_clear_words() {
     assert!(!status.success() && said.contains("means nothing on other hosts"), "{said}");
 }
 
-/// Measures the processor time for bare datagrams, for comparison with the protocol.
-/// There are as many datagrams as between members that probe once per second.
+/// Measures the CPU time of plain UDP sends and receives, as a baseline for the gossip protocol. Each socket sends one
+/// datagram per second and gets one reply, like a member's ping and ack.
 fn measure_bare_datagrams() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio::task::LocalSet::new().block_on(&runtime, async {

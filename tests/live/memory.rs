@@ -30,7 +30,7 @@ impl Cgroup {
         Some(group)
     }
 
-    /// Returns a command that runs `command` in the cgroup from its first instruction on.
+    /// Wraps `command` so that the process enters the cgroup before the program starts.
     fn command(&self, command: &Command) -> Command {
         let mut inside = Command::new("/bin/sh");
         inside.args(["-c", "echo $$ > \"$0\" && exec \"$@\""]).arg(self.0.join("cgroup.procs"));

@@ -26,8 +26,10 @@ pub struct Network {
 }
 
 impl Network {
-    /// Creates a network. Prints why and returns `None` if this machine does not allow it. You can set
-    /// `HIGHWATER_NO_SKIP=1`, which makes this a failure.
+    /// Creates a virtual network with one network namespace for each node, joined by a router.
+    ///
+    /// If this machine does not allow network namespaces, prints the reason and returns `None`, so that the test is
+    /// skipped. With `HIGHWATER_NO_SKIP=1`, panics instead.
     pub fn try_new(nodes: usize) -> Option<Self> {
         match Self::new(nodes) {
             Ok(network) => Some(network),
@@ -70,7 +72,7 @@ impl Network {
         Ok(network)
     }
 
-    /// Returns the name of a node's namespace; 0 is the router.
+    /// Returns the name of a node's network namespace. Pass 0 for the namespace that routes between the nodes.
     fn space(&self, node: usize) -> String {
         format!("{}-{node}", self.name)
     }
@@ -104,8 +106,7 @@ impl Network {
         self.drop_between(other, one);
     }
 
-    /// Drops all later packets of the TCP connections that two nodes have with each other now. New connections are not
-    /// affected. Returns the number of connections that were cut.
+    /// Blackholes the existing TCP connections between two nodes, and returns their number. New connections still work.
     pub fn cut_connections(&mut self, one: usize, other: usize) -> usize {
         let far = self.address(other);
         let near = self.address(one);
@@ -150,7 +151,8 @@ impl Drop for Network {
     }
 }
 
-/// Returns the ports of an established connection to `far`, from a line of /proc/net/tcp.
+/// Parses a line of /proc/net/tcp. Returns `(local port, remote port)` if the connection is established and its remote
+/// address is `far`.
 fn between(line: &str, far: Ipv4Addr) -> Option<(u16, u16)> {
     const ESTABLISHED: &str = "01";
     let mut fields = line.split_whitespace().skip(1);

@@ -28,9 +28,9 @@ pub fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Returns a port that nobody listens on. It is below the range from which the kernel takes ports for
-/// outgoing connections, so that none of these can take it before the node binds it. Tests that run in
-/// parallel never get the same port.
+/// Returns a free port. Tests that run in parallel never get the same port.
+///
+/// The port is below the ephemeral range, so no outgoing connection can take it before the node binds it.
 pub fn free_port() -> u16 {
     free_ports(1)
 }
@@ -44,7 +44,7 @@ pub fn without_own_settings(command: &mut Command) {
     }
 }
 
-/// Returns the first of `count` consecutive ports, each of which is free as described at [`free_port`].
+/// Finds `count` consecutive ports that are free for both TCP and UDP, and returns the first.
 pub fn free_ports(count: u16) -> u16 {
     const FIRST: u32 = 15_000;
     const ALL: u32 = 16_000;
@@ -77,8 +77,8 @@ pub struct Home {
 }
 
 impl Home {
-    /// Creates a home on the disk that the build uses. This disk supports direct I/O, which a temporary
-    /// folder in memory may not.
+    /// Creates a directory and picks free ports for a test node. The directory is under Cargo's target directory,
+    /// because an in-memory temporary directory may not support direct I/O.
     pub fn new(name: &str) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -97,7 +97,7 @@ impl Home {
         }
     }
 
-    /// Adds `--set key=value` to every later start.
+    /// Adds `--set key=value` to the node's command line, for all future starts of the node.
     pub fn set(mut self, key: &str, value: &str) -> Self {
         self.flags.extend(["--set".into(), format!("{key}={value}")]);
         self
@@ -132,8 +132,7 @@ impl Home {
         self
     }
 
-    /// Returns the command that starts this node, without redirecting its output. Records are kept for ever unless a
-    /// test says otherwise, since their timestamps are years old.
+    /// Returns the command that starts this node. The command's output is not redirected.
     pub fn command(&self) -> Command {
         let binary = env!("CARGO_BIN_EXE_highwater");
         let mut command = Command::new("env");
@@ -144,6 +143,7 @@ impl Home {
         }
         command.arg(binary).arg("serve").arg("--data-dir").arg(&self.data);
         command.args(["--listen", &self.client.to_string(), "--admin", &self.admin.to_string()]);
+        // The tests write records with fixed timestamps that are years old, so retention is off by default.
         command.args(["--set", "cluster.topic_defaults.retention_ms=none"]);
         if let Ok(runtime) = std::env::var("HIGHWATER_CORES_RUNTIME") {
             command.args(["--set", &format!("cores.runtime={runtime}")]);
@@ -158,7 +158,8 @@ impl Home {
         self.spawn_as(self.command())
     }
 
-    /// Starts a command that was made from [`Self::command`], and does not wait for anything.
+    /// Starts the node with a custom `command`, usually a modified [`Self::command`]. Does not wait until the node is
+    /// ready.
     pub fn spawn_as(&self, mut command: Command) -> Node {
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         command.stdout(log.try_clone().unwrap()).stderr(log);

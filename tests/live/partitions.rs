@@ -21,11 +21,16 @@ use crate::wire::{Conn, NONE, REQUEST_TIMED_OUT, topic_name};
 const NOT_CONTROLLER: i16 = 41;
 const TOPIC_ALREADY_EXISTS: i16 = 36;
 
-/// A node that has missed this many log entries needs a snapshot to catch up. Here a snapshot is built every 100 entries,
-/// the 50 entries before it are kept, and the log is purged in steps of 256.
+/// Number of Raft log entries to write while a node is cut off, so that the node needs a snapshot to catch up.
+///
+/// The number must be large enough for the leader to purge entries that the node lacks. In these tests, the purged
+/// prefix trails the log's end by up to the sum of:
+/// - 100 entries between snapshots
+/// - 50 entries that are kept before a snapshot
+/// - 256 entries that are purged in one step
 const ENTRIES_AWAY: u64 = 800;
 
-/// Three nodes, each behind a link of its own.
+/// A cluster of three nodes on a virtual network, in which a test can cut the traffic between any two nodes.
 struct Fleet {
     // Fields are dropped in this order: nodes end before their homes are removed, and the network is removed last.
     nodes: Vec<Node>,
@@ -55,7 +60,7 @@ impl Fleet {
         self.home(node).client
     }
 
-    /// Returns the number of the Raft leader and those of the two other nodes.
+    /// Returns the node id of the Raft leader, and the ids of the two followers.
     fn roles(&self) -> (usize, [usize; 2]) {
         let leader = usize::try_from(wait_for_leader(&self.all())).unwrap();
         let others: Vec<usize> = (1..=3).filter(|node| *node != leader).collect();
@@ -106,7 +111,8 @@ impl Fleet {
     }
 }
 
-/// Returns the homes of three nodes, each at its address in the network.
+/// Prepares the directories and settings for a cluster of three nodes. Each node is set to listen on its own address in
+/// `network`.
 pub fn homes(network: &Network, name: &str) -> Vec<Home> {
     const PEERS: u16 = 9093;
     let address = |node: usize, port: u16| SocketAddr::from((network.address(node), port));
@@ -137,7 +143,8 @@ fn try_create(node: SocketAddr, name: &str) -> i16 {
     Conn::open(node).unwrap().call(5, &request).unwrap().topics[0].error_code
 }
 
-/// Returns a request that changes a topic's setting to a value that it did not have.
+/// Returns a request that sets the topic's `retention.ms` to a number derived from `value`. Pass a different `value`
+/// each time, so that every request is a real change.
 pub fn change(topic: &str, value: u64) -> IncrementalAlterConfigsRequest {
     let config = AlterableConfig::default()
         .with_name(StrBytes::from_static_str("retention.ms"))
@@ -339,7 +346,8 @@ fn members_that_held_each_other_for_dead_meet_again_when_the_cut_heals() {
     });
 }
 
-/// Cuts off the leader or a follower until both sides hold each other for dead, then heals the cut.
+/// Isolates one node from the other two: the Raft leader if `is_leader`, otherwise a follower. Waits until each side
+/// has declared the other side dead, and then restores the network.
 fn cut_off_until_dead(is_leader: bool) {
     let Some(mut fleet) = Fleet::start("gossip-cut") else { return };
     let all_alive = |fleet: &Fleet| {

@@ -1,4 +1,5 @@
-//! Tests the encryption between nodes: what an observer of their network gets, and changes in a running cluster.
+//! Tests the encryption between nodes. The tests check what a packet capture reveals, and that a running cluster can
+//! change its security settings.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -39,7 +40,7 @@ pub fn total(homes: &[Home], name: &str) -> u64 {
     homes.iter().map(|home| sum(&http_get(home.admin, "/metrics").unwrap().1, name)).sum()
 }
 
-/// Starts three nodes in this process. Their handles send Kafka requests to each other, and no client is needed.
+/// Starts three embedded nodes in this process. Tests use the nodes' API to generate Kafka traffic between the nodes.
 fn start(network: &Network, home: &Home, setting: &str) -> [Engine; 3] {
     let secret = home.root.join("secret");
     fs::write(&secret, SECRET).unwrap();
@@ -78,7 +79,7 @@ fn write_and_read(nodes: &[Engine; 3]) {
     member.leave().wait().unwrap();
 }
 
-/// Replays to a node the captured traffic that the other nodes sent it.
+/// Replays captured traffic to its original receiver, and checks that the receiver rejects it.
 fn replay(capture: &Capture, node: &Engine, at: SocketAddr) {
     let count = |name| sum(&node.metrics().wait().unwrap(), name);
     for (_, bytes) in
@@ -125,7 +126,9 @@ fn a_capture_shows_nothing_unless_encryption_is_off_and_its_replay_gets_nothing(
     }
 }
 
-/// redpanda-data/helm-charts#442, and the other changes that need no downtime.
+/// Checks that three changes need no downtime: turning on TLS, replacing the cluster secret, and switching transports.
+///
+/// Reported for other software in redpanda-data/helm-charts#442.
 #[test]
 fn rolling_restarts_under_load_turn_on_tls_replace_the_secret_and_switch_to_quic_and_back() {
     const KEYS: [&str; 3] = ["security.peer_encryption", "cluster.transport", "security.cluster_secret"];

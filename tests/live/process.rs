@@ -1,5 +1,5 @@
-//! Tests how a node works with shells, scripts, supervisors and containers: signals, environment variables, its output,
-//! and a start right after the end of the previous node.
+//! Tests how a node works with shells, scripts, supervisors and containers. Covers signals, environment variables,
+//! output and immediate restarts.
 
 use std::fs;
 use std::process::{Command, Stdio};

@@ -66,7 +66,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads on until the node at `addr` has returned `more` further records.
+    /// Keeps consuming until the node at `addr` has served the given number of additional records.
     fn read_from(&mut self, addr: SocketAddr, more: u64) {
         let goal = self.count(addr) + more;
         wait_for("records from the replica", || {

@@ -1,10 +1,11 @@
-//! Moves replicas to other nodes under load. The moves must complete, must be possible to
-//! cancel, and must lose nothing.
+//! Tests replica reassignment under load. A move must complete, be cancelable and lose nothing. Durations are printed
+//! but not checked.
 //!
-//! Two topics are moved: one that producers write to meanwhile, and one that holds `HIGHWATER_MOVED_MIB`
-//! MiB of records (default 20). `HIGHWATER_PARTITIONS` is the number of partitions of each topic (default
-//! 20). `HIGHWATER_CATCH_UP_LIMIT` sets `cluster.replication.catch_up_bytes_per_second`. Times are
-//! printed and never fail a test.
+//! Two topics are moved: one under writes, and one filled in advance. Environment variables set the scale:
+//!
+//! - `HIGHWATER_MOVED_MIB`: size of the filled topic in MiB (default 20)
+//! - `HIGHWATER_PARTITIONS`: partitions per topic (default 20)
+//! - `HIGHWATER_CATCH_UP_LIMIT`: the value of `cluster.replication.catch_up_bytes_per_second`
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -26,11 +27,12 @@ use crate::records::{Producer, batch};
 use crate::replication::{Stop, TOPIC, Writer, check, leader_of, metadata};
 use crate::wire::{Conn, NONE, topic_name};
 
-/// Number of partitions that producers write to during the moves. The other partitions hold only records from before.
+/// Number of partitions that producers keep writing to while replicas are reassigned. The other partitions get no
+/// writes during the reassignment.
 const LANES: i32 = 4;
 const NO_REASSIGNMENT_IN_PROGRESS: i16 = 85;
-/// The topic that nobody writes to while it moves. Each of its records has
-/// [`BULK_RECORD_BYTES`] and a batch of its own.
+/// Name of a topic that is filled in advance, and gets no writes while its replicas are reassigned. Each batch holds
+/// one record, whose value is [`BULK_RECORD_BYTES`] long.
 const BULK: &str = "bulk";
 const BULK_RECORD_BYTES: usize = 256 << 10;
 
@@ -45,7 +47,7 @@ fn bulk_records() -> u8 {
     u8::try_from(all.div_ceil(usize::try_from(partitions()).unwrap())).expect("less than 64 MiB a partition")
 }
 
-/// Returns the value of a record, which differs from all others.
+/// Returns a pseudo-random record value that is unique to the given partition and record number.
 fn bulk_value(partition: i32, number: u8) -> Vec<u8> {
     let mut state = u64::from(partition.cast_unsigned()) << 8 | u64::from(number) | 1 << 40;
     let words = std::iter::repeat_with(|| {
@@ -98,8 +100,10 @@ fn brokers(nodes: [usize; 2]) -> Vec<BrokerId> {
     nodes.map(|node| BrokerId(i32::try_from(node).unwrap())).into()
 }
 
-/// Requests a move of each partition of both topics to the nodes that `replicas` returns for it, or cancels its move if
-/// that is `None`. Returns the error code of each partition.
+/// Sends one reassignment request for all partitions of the two test topics, `TOPIC` and `BULK`.
+///
+/// `replicas` maps a partition index to the target nodes, or to `None` to cancel the partition's reassignment. Returns
+/// `(partition index, error code)` for each partition.
 fn reassign(client: SocketAddr, replicas: impl Fn(i32) -> Option<[usize; 2]>) -> Vec<(i32, i16)> {
     let partitions = (0..partitions()).map(|index| {
         ReassignablePartition::default()
@@ -126,7 +130,8 @@ fn moving(client: SocketAddr) -> usize {
     answer.topics.iter().map(|topic| topic.partitions.len()).sum()
 }
 
-/// Waits until all replicas are in sync. Returns the number and the replicas of each partition of both topics.
+/// Waits until all replicas of the two test topics, `TOPIC` and `BULK`, are in sync. Returns
+/// `(partition index, replica nodes)` for each partition.
 fn replicas(client: SocketAddr) -> Vec<(i32, BTreeSet<usize>)> {
     [TOPIC, BULK].iter().flat_map(|topic| (0..).zip(replicas_of(client, topic))).collect()
 }

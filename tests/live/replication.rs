@@ -26,8 +26,8 @@ use crate::wire::{Conn, NONE, topic_configs, topic_name};
 
 pub const TOPIC: &str = "ledger";
 pub const LANES: i32 = 4;
-/// In runs of more than this many seconds, writers pause for [`PACE`] after each batch, so that the records
-/// of hours fit on the disk.
+/// The longest test, in seconds, that writes at full speed. In longer tests, writers pause for [`PACE`] after each
+/// batch, so that the disk does not fill.
 const LONG: u64 = 60;
 const PACE: Duration = Duration::from_millis(80);
 
@@ -37,7 +37,7 @@ fn mix(mut x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// Returns the value of record `seq` of a lane.
+/// Returns the record value for sequence number `seq` in partition `lane`.
 fn value(lane: i32, seq: u64) -> Vec<u8> {
     let len = 12 + usize::try_from(mix(seq) % 700).unwrap();
     let mut value = Vec::with_capacity(len + 8);
@@ -51,7 +51,8 @@ fn value(lane: i32, seq: u64) -> Vec<u8> {
     value
 }
 
-/// Returns the number of a record, and checks its content.
+/// Returns the sequence number stored in a record's value. Asserts that the value is the expected one for that sequence
+/// number in partition `lane`.
 pub fn number(lane: i32, record: &Record) -> u64 {
     let found = record.value.as_deref().expect("every record has a value");
     let number = u64::from_be_bytes(found[4..12].try_into().unwrap());
@@ -187,8 +188,8 @@ impl Writer {
     }
 }
 
-/// Reads a partition until `stop` is set, and checks that each record comes once, in order and with its content.
-/// Returns the number of records.
+/// Consumes partition `lane` until `stop` is set, and returns the number of records read. Checks that each record
+/// arrives exactly once, in order, and with the expected value.
 fn read(lane: i32, clients: &[SocketAddr], stop: &AtomicBool) -> u64 {
     let (mut offset, mut next) = (0, 0);
     let mut conn: Option<Conn> = None;
@@ -230,9 +231,13 @@ fn read(lane: i32, clients: &[SocketAddr], stop: &AtomicBool) -> u64 {
     next
 }
 
-/// Checks that the leader of a partition holds every record that was acked or seen, in order and with its
-/// content. A new leader shows acked records only once its followers have confirmed that they hold them, so the
-/// check is repeated for a while.
+/// Asserts that the leader of partition `lane` serves all expected records, intact and in order.
+///
+/// - `acked` is the number of records that were acknowledged to the producer.
+/// - `seen` is the number of records that a consumer has read.
+///
+/// The check is retried for a while. A new leader serves acked records only after its followers have confirmed that
+/// they hold them.
 pub fn check(clients: &[SocketAddr], lane: i32, acked: u64, seen: u64) {
     let deadline = Instant::now() + PATIENCE;
     loop {

@@ -1,5 +1,5 @@
-//! Tests starts that must fail: each one ends at once, with a message that says what to do. Also tests what a node
-//! answers to clients that connect before it is ready.
+//! Tests node startup. A node that cannot start must exit at once, with a message that says what to do. The tests also
+//! check what a node answers to clients that connect before it is ready.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
@@ -11,8 +11,7 @@ use crate::cluster::{Fleet, highwater, wait_for_leader};
 use crate::node::{Home, free_port, http_get, wait_for};
 use crate::wire::Conn;
 
-/// Exit status of a node that refuses to start. [`ENVIRONMENT`] is the one for a problem of the host. Both are
-/// listed by `highwater --help`.
+/// Exit status of a node that refuses to start. Problems with the host have a different status; see `highwater --help`.
 const REFUSED: i32 = 1;
 const ENVIRONMENT: i32 = 3;
 
@@ -148,9 +147,11 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Stops one of three nodes, copies its data, runs it once more, and then puts the older copy in place of its data: the
-/// node must be refused. With `anew`, the other nodes are restarted before the node comes back, so that none of them
-/// remembers what it acknowledged.
+/// Checks that a node refuses to start after its data directory was rolled back to an older copy. The node is one of
+/// three in a cluster.
+///
+/// If `anew` is true, the other two nodes are restarted first. They then no longer remember which log entries the
+/// rolled-back node had acknowledged.
 fn an_older_copy_is_refused(name: &str, anew: bool) {
     let fleet = Fleet::new(name, 3);
     let mut nodes = fleet.start();

@@ -1,7 +1,8 @@
-//! Tests that a running shard follows a corrected wall clock.
+//! Tests that a running shard adapts when the wall clock is corrected.
 //!
-//! A test must not set the host's clock, and libfaketime does not affect a node, which reads the clock without libc.
-//! So a real shard runs on its real driver here, and the error is added to each reading that passes between them.
+//! A test must not set the host's clock. libfaketime does not help either, because a node reads the clock without libc.
+//! So this test runs a real shard on its real I/O driver, with a wrapper around the shard. The wrapper skews every
+//! wall-clock reading that the driver passes to the shard.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicI64, Ordering};

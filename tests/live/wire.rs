@@ -271,7 +271,7 @@ pub fn topic_configs(configs: &[(&str, &str)]) -> Vec<CreatableTopicConfig> {
     configs.iter().map(config).collect()
 }
 
-/// The timestamp for which ListOffsets returns the end of a log. For [`EARLIEST`] it returns the start.
+/// The special ListOffsets timestamp that asks for the end of a log.
 pub const LATEST: i64 = -1;
 pub const EARLIEST: i64 = -2;
 

@@ -1,8 +1,9 @@
 
-/// Whether the planted bug `$name` is switched on, which it is if the environment variable `PLANTED` holds its name.
+/// Whether the deliberately injected bug `$name` is enabled. To enable a bug, set the environment variable `PLANTED` to
+/// its name.
 ///
-/// Each call site reads the variable once, so that the switch is cheap on hot paths. `tests/planted/run.sh` appends
-/// this file to `shards/src/lib.rs` of its copy of the source.
+/// Each call site reads the variable only once, so the check is cheap on hot paths. `tests/planted/run.sh` copies the
+/// source tree, and appends this file to `shards/src/lib.rs` in the copy.
 #[macro_export]
 macro_rules! planted {
     ($name:literal) => {{

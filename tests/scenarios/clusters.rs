@@ -1,4 +1,4 @@
-//! Simulates clusters of nodes that replicate, for some random seeds.
+//! Simulates replicating clusters, using a sample of random seeds.
 
 use std::time::Duration;
 
@@ -20,9 +20,13 @@ fn a_seed_of_a_cluster_is_one_run() {
     }
 }
 
-/// The first node stops cleanly. Then the second one loses power, and with it records that it had not flushed. The first
-/// node stops again before its new incarnation could be registered. The cluster must not take it for crashed and
-/// elect the second node, which lacks records that were acknowledged.
+/// Checks that a node's clean shutdown is remembered across a brief restart.
+///
+/// 1. Node A stops cleanly.
+/// 2. Node B loses power, which destroys its unflushed records.
+/// 3. Node A restarts, and stops again before it has registered with the controller.
+///
+/// The cluster must not conclude that node A crashed. It would then elect node B, which lacks acknowledged records.
 #[test]
 fn a_clean_stop_counts_after_a_life_that_was_not_registered() {
     let ms = Duration::from_millis;
@@ -54,8 +58,10 @@ fn a_clean_stop_counts_after_a_life_that_was_not_registered() {
     }
 }
 
-/// A node is paused right after it has told its shards to stop, and the pause outlasts their time limit for stopping.
-/// The shards must still get their time to flush.
+/// Checks that a process pause during shutdown does not prevent the final flush.
+///
+/// The node is paused right after it has told its shards to stop. The shutdown timeout passes during the pause. When
+/// the node resumes, it must still give the shards time to flush.
 #[test]
 fn a_node_that_is_paused_while_it_stops_flushes_when_it_runs_again() {
     let ms = Duration::from_millis;

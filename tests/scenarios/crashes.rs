@@ -7,7 +7,7 @@ use highwater_sim::disk::{Crash, DiskConfig};
 use highwater_sim::node::ShardBuilder;
 use highwater_sim::world::{Fault, Outcome, World};
 
-/// A run is crashed only at steps before this one.
+/// Exclusive upper limit for the simulation step at which a test injects a crash.
 const STEPS_MAX: u64 = 400;
 
 /// Returns the configuration of a short run with only the given features.
@@ -38,8 +38,8 @@ fn run(config: Config) -> Outcome {
     outcome
 }
 
-/// Repeats one run, and crashes it at a later step each time: after its first input or output, after the second, and so
-/// on. Ends at the first step that comes too late in the run for a crash.
+/// Runs the same simulation repeatedly, and crashes the node one step later each time. A step is one input or output of
+/// the node. Stops when a run ends before its crash could happen.
 fn crash_at_every_step(seed: u64, features: Features, crash: Crash) {
     let crashed = |at: &u64| {
         let outcome = run(Config { crash_at: Some((*at, crash)), ..small(seed, features) });
@@ -71,8 +71,8 @@ fn idempotent_retries_after_a_crash_at_any_step_are_not_doubled() {
     crash_at_every_step(4, features, Crash::Power);
 }
 
-/// A killed process leaves writes in the disk's cache. Recovery must make them durable before it relies on them,
-/// because the power loss that follows discards whatever is still in the cache.
+/// Checks that recovered data survives a power loss that comes soon after a kill. A killed process leaves unflushed
+/// writes in the cache, so recovery must flush them before relying on them.
 #[test]
 fn what_recovery_found_survives_the_power_loss_that_follows() {
     for seed in 0..40 {
@@ -101,8 +101,8 @@ fn a_clean_stop_flushes_what_was_only_in_memory() {
     }
 }
 
-/// A flipped bit in the journal may cost records. The node reports the loss where it can detect it, and
-/// never serves damaged data.
+/// Checks that the node never serves damaged data after a bit flips in the journal. Records may be lost, and the node
+/// reports any loss that it can detect.
 #[test]
 fn a_flipped_bit_is_never_served() {
     let mut refused = 0;

@@ -1,10 +1,11 @@
-//! Simulates the log of one shard for some random seeds, and with bugs that are planted between the log and its disk.
+//! Simulates the log of one shard with random seeds. Normal runs must break no invariant. Other runs inject a bug
+//! between the log and its disk, and the simulation's checks must detect that bug.
 
 use highwater_sim::logs;
 use highwater_sim::logs::counts::Counts;
 use highwater_sim::logs::saboteur::Sabotage;
 
-/// Number of seeds within which each planted bug must be found.
+/// Maximum number of seeds to try when searching for a deliberately injected bug.
 const SEEDS: u64 = 1000;
 
 #[test]

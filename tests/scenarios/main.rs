@@ -1,8 +1,12 @@
-//! Simulations of chosen scenarios, and of some random seeds.
+//! Simulation tests, with both scripted scenarios and random seeds.
 //!
-//! In a debug build, a seed takes up to ten times as long. So `cargo test` runs only a tenth of the slow seeds, and
-//! a tenth of the planted bugs of the Raft group, and does not check that every path is reached.
-//! A release build runs everything, and so does any build with `ALL_SEEDS=1`, as CI has it.
+//! A simulation takes up to ten times as long in a debug build. So a debug build does less:
+//!
+//! - It runs only a tenth of the seeds in slow tests.
+//! - It tests only a tenth of the bugs that are deliberately injected into the Raft group.
+//! - It does not check which code paths the simulations have covered.
+//!
+//! A release build runs everything. So does any build with `ALL_SEEDS=1`, which CI sets.
 
 mod clusters;
 mod controls;
@@ -18,12 +22,13 @@ fn runs_all_seeds() -> bool {
     !cfg!(debug_assertions) || std::env::var_os("ALL_SEEDS").is_some()
 }
 
-/// Returns how many of `seeds` are run in this build.
+/// Returns how many seeds to run, given the full count. Debug builds run a tenth, unless `ALL_SEEDS` is set.
 fn share_of(seeds: u64) -> u64 {
     if runs_all_seeds() { seeds } else { seeds.div_ceil(10) }
 }
 
-/// Checks that every path was reached. This needs all seeds.
+/// Asserts that the simulations reached each code path in `counts` at least once. `counts` holds the name and hit count
+/// of each path. The check is skipped in builds that run only a fraction of the random seeds.
 fn check_paths(counts: impl IntoIterator<Item = (&'static str, u64)>) {
     for (name, count) in counts {
         assert!(count > 0 || !runs_all_seeds(), "nothing is counted as {name}");

@@ -1,5 +1,5 @@
-//! Shows that every checker can fail. Bugs are planted in a toy shard, and between a real shard and its disk, mail or
-//! clients. Each bug must be found by a checker that is meant to find it.
+//! Shows that every checker can fail, by injecting bugs that specific checkers must find. The bugs are either built
+//! into a toy shard, or corrupt a real shard's inputs and outputs.
 
 use highwater_sim::node::ShardBuilder;
 use highwater_sim::run::Job;

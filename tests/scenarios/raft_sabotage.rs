@@ -1,4 +1,5 @@
-//! Plants bugs between the Raft group of the metadata and its disks and network. Each bug must be found.
+//! Tests that the simulator detects deliberately injected bugs in the metadata Raft group. The bugs are injected into
+//! the group's disk I/O and network traffic.
 
 use std::panic::catch_unwind;
 
@@ -7,7 +8,8 @@ use highwater_sim::rafts::saboteur::Sabotage;
 
 /// Number of seeds within which each planted bug must be found.
 const SEEDS: u64 = 300;
-/// Stands for an assertion of the engine or of openraft, which may fail before a checker notices the bug.
+/// The name that is reported in place of a checker's name when a simulation panics. An assertion in the engine or in
+/// openraft may catch an injected bug before any checker does.
 const ASSERTION: &str = "an assertion";
 
 /// Each bug must be found by a checker that is meant to find it, or by an assertion.

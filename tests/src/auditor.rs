@@ -1,5 +1,5 @@
-//! The auditor, a client that starts when the faults are over and all nodes have recovered. It appends one
-//! more batch to every partition, then reads the whole log of every replica and passes each log to the judge.
+//! The auditor, a client that starts when the faults are over and all nodes have recovered. It appends one more batch
+//! to every partition. It then reads every replica's whole log and passes the log to the invariant checkers.
 
 use std::time::Duration;
 
@@ -30,8 +30,8 @@ pub struct Auditor {
 enum Stage {
     #[default]
     Append,
-    /// Asks for the end of the log. The answer must be at least `end`,
-    /// the offset at which the batch from [`Self::Append`] ends.
+    /// The auditor asks the leader for the partition's latest offset. The answer must be at least `end`, the offset
+    /// just past the batch that the auditor wrote in [`Self::Append`].
     Locate { end: u64 },
     /// Reads the log of the last node in `replicas`, from offset `at` to `end`.
     Read { replicas: Vec<usize>, at: u64, end: u64 },
@@ -84,8 +84,8 @@ impl Auditor {
         }
     }
 
-    /// Handles the answer to the auditor's call. After an error the auditor makes
-    /// the same call again, until the time limit of the whole audit ends the run.
+    /// Handles a response during the final read-back of all logs. Failed requests are retried until the audit times
+    /// out.
     pub fn hear(&mut self, open: &Open, said: Said, scene: &mut Scene<'_>) -> Verdict {
         let partition = *self.todo.last().expect("a call is open");
         match (&mut self.stage, said) {

@@ -1,4 +1,4 @@
-//! The buffers between a shard and one of its connections, on the shard's side of the kernel.
+//! The user-space send and receive buffers of a shard's simulated connections.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,8 @@ use highwater_shards::front::CloseReason;
 
 use crate::rng::Rng;
 
-/// What a shard sends, until the kernel accepts it.
+/// The send buffer of a simulated connection. It holds bytes that the shard has sent and the kernel has not accepted
+/// yet.
 #[derive(Debug, Default)]
 pub struct Outbox {
     parts: VecDeque<Bytes>,
@@ -27,8 +28,10 @@ impl Outbox {
         }
     }
 
-    /// Closes the shard's end. Returns `reason` if the end is closed
-    /// immediately, and `None` if the bytes must be flushed first.
+    /// Starts closing the shard's side of the connection. Buffered bytes are sent first if `flush` is true, and are
+    /// discarded otherwise.
+    ///
+    /// Returns the close reason if the connection can close now, and `None` if bytes remain to be sent.
     pub fn close(&mut self, flush: bool, reason: CloseReason) -> Option<CloseReason> {
         if !flush {
             self.clear();
@@ -46,8 +49,8 @@ impl Outbox {
         self.len = 0;
     }
 
-    /// Removes the bytes that the kernel accepts now, if it has room for `room` bytes:
-    /// usually all that fit, and sometimes only a part of them.
+    /// Simulates one write to the socket: removes and returns at most `room` buffered bytes. Usually takes all bytes
+    /// that fit, but sometimes simulates a short write.
     pub fn take(&mut self, room: usize, rng: &mut Rng) -> Bytes {
         let most = self.len.min(room);
         let piece = if rng.chance(800) { most } else { 1 + rng.index(most.max(1)) }.min(most);
@@ -65,12 +68,11 @@ impl Outbox {
     }
 }
 
-/// Frames that have reached a shard's end. The shard may ask for no more for a while.
+/// The receive buffer of a simulated connection. It holds back incoming frames while the shard has paused receiving.
 #[derive(Debug, Default)]
 pub struct Inbox {
     paused: bool,
-    /// Number of frames that the shard still receives after it
-    /// asked for no more, because the driver had already read them.
+    /// How many more frames to deliver despite the pause. Simulates frames that the I/O driver had already parsed.
     cut_already: u64,
     held: VecDeque<Bytes>,
 }
@@ -89,7 +91,8 @@ impl Inbox {
         None
     }
 
-    /// Sets whether the shard accepts frames. Returns the frames that were held back and that the shard receives now.
+    /// Resumes receiving if `on` is true, and pauses receiving otherwise. On resuming, returns the frames that were
+    /// held back during the pause.
     pub fn receive(&mut self, on: bool, rng: &mut Rng) -> VecDeque<Bytes> {
         self.paused = !on;
         if on {

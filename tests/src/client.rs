@@ -23,7 +23,7 @@ use crate::rng::Rng;
 use crate::shadow::Boot;
 use crate::wire::{Call, Said, Wire};
 
-/// Pause of a client that will send nothing more and waits for no answer.
+/// How long a simulated client sleeps between steps once it has no work left.
 const IDLE: Duration = Duration::from_millis(200);
 /// Maximum number of calls that a client sends in one turn.
 const CALLS_MAX: u32 = 8;
@@ -35,7 +35,7 @@ pub struct Client {
     pub rng: Rng,
     links: BTreeMap<usize, Link>,
     next_correlation: u32,
-    /// The number of the client's next scheduled turn. Turns with lower numbers are outdated and are skipped.
+    /// The id of the client's latest scheduled wake-up. Wake-ups with older ids are ignored.
     pub appointment: u64,
 }
 
@@ -57,15 +57,17 @@ struct Link {
 pub struct Open {
     correlation: u32,
     pub call: Call,
-    /// The batches of an append, in order; empty for other calls.
+    /// The ids of the batches that an append call carries, in order. Empty for other calls.
     pub uids: Vec<Uid>,
     pub sent_at: Instant,
     pub known: Known,
-    /// Index of the node that gets the call, and the node's incarnation.
+    /// Index of the node to which the call was sent.
     pub node: usize,
+    /// The incarnation (process run) of that node.
     pub life: Boot,
-    /// Whether only the node can delay the answer: no other call was open
-    /// when this one was sent, and the client has been reading ever since.
+    /// Whether the client has done nothing that could delay the answer. This requires that:
+    /// - no other call was waiting when this call was sent, and
+    /// - the client has not paused reading since then.
     pub undisturbed: bool,
 }
 
@@ -94,8 +96,8 @@ pub struct Scene<'a> {
     pub judge: &'a mut dyn Judge,
     /// The existing partitions.
     pub partitions: &'a [PartitionId],
-    /// The assignments of all partitions as clients know them. They may
-    /// be outdated. `None` if there is only one node, which gets all calls.
+    /// The leader and replicas of each partition, for routing calls. May be outdated. `None` in a single-node
+    /// simulation.
     pub truth: Option<&'a Truth>,
     /// Indexes of the nodes that accept connections.
     pub serving: Vec<usize>,
@@ -106,7 +108,7 @@ pub struct Scene<'a> {
 /// What a client does next, as decided by its [`Role`].
 #[derive(Debug)]
 pub enum Move {
-    /// Send this call to the node with this index. An append also names its batches.
+    /// Send a call. The fields are the node's index, the call, and the ids of any batches that the call appends.
     Call(usize, Call, Vec<Uid>),
     /// Do nothing until this time has passed or an answer arrives.
     Rest(Duration),
@@ -162,7 +164,8 @@ impl Client {
         self.links.get(&node).map(|l| l.conn)
     }
 
-    /// Lets the client act: adds its actions to `acts`, and returns the longest time until its next turn.
+    /// Runs one step of the client, and appends the resulting network actions to `acts`. Returns the delay until the
+    /// next step. A response may trigger that step sooner.
     pub fn turn<W: Wire>(
         &mut self,
         wire: &W,

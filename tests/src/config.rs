@@ -1,5 +1,7 @@
-//! The configuration of one run: sizes, speeds, times and faults. [`Config::with`] draws
-//! that of a single node from its seed, and [`crate::cluster::config`] that of a cluster.
+//! The configuration of one simulation run: sizes, speeds, times and faults.
+//!
+//! The configuration is generated from a random seed.
+//! [`Config::with`] does this for a single-node run, and [`crate::cluster::config`] does it for a cluster run.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,8 +14,9 @@ pub use crate::features::Features;
 use crate::rng::Rng;
 use crate::world::Fault;
 
-/// Maximum pause between two large disk reads that yield to writes. It is far shorter than a client's fetch wait, so
-/// the checkers can still notice a waiting fetch that the shard failed to wake.
+/// Maximum pause that a shard inserts between two large disk reads to give writes priority.
+///
+/// Kept far below a fetch's maximum wait, so that a missed wakeup stands out as a late fetch response.
 pub const READ_PAUSE_MAX: Duration = Duration::from_micros(200);
 /// Maximum number of requests that a consumer has open.
 pub const PIPELINE_MAX: u32 = 3;
@@ -31,9 +34,9 @@ pub struct Config {
     pub topics: Vec<Topic>,
     pub producers: u32,
     pub consumers: u32,
-    /// Number of batches that each producer makes, unless the faults end earlier.
+    /// Maximum number of batches per producer. Producers also stop making batches when the run's fault phase ends.
     pub batches: u32,
-    /// Longest pause of a producer between two calls, besides the long ones.
+    /// Maximum pause between two requests of a producer within a burst. Pauses between bursts can be longer.
     pub producer_rests: Duration,
     pub consumer_rests: Duration,
     /// Share of producers that are not idempotent, in thousandths. They send each batch only once.
@@ -44,13 +47,14 @@ pub struct Config {
     pub duration: Duration,
     /// Time between two faults.
     pub fault_every: Range<Duration>,
-    /// How long a pause, a cut or a disk fault lasts. A stall lasts a quarter of it.
+    /// Range for the duration of a fault, such as a suspended node, a network partition or a disk fault.
+    /// A stall of a single shard lasts a quarter as long.
     pub fault_lasts: Range<Duration>,
-    /// How long a node is down: one of these, each with the same chance.
+    /// Three ranges for a node's downtime. Each outage picks one of the ranges with equal probability.
     pub down: [Range<Duration>; 3],
     /// Interval at which a random node hands over all its leaderships; `None` for runs in which this does not happen.
     pub relieve_every: Option<Range<Duration>>,
-    /// Whether faults of three or more kinds always begin together.
+    /// Whether faults are injected in bursts of three to five different kinds, instead of one at a time.
     pub storm: bool,
     pub disk: DiskConfig,
     /// Factor by which the operations of a slow disk take longer.
@@ -65,12 +69,12 @@ pub struct Config {
     pub wake: Range<Duration>,
     /// Bytes that the kernels buffer for one direction of a connection.
     pub socket_bytes: usize,
-    /// How long an end of a connection between nodes waits for the other end before it gives up.
+    /// Range for the timeout after which a node gives up on a connection to an unreachable node.
     pub silence: Range<Duration>,
     /// Time after which the controller fences a node that it has not heard from.
     pub session: Duration,
     pub lag_max: Duration,
-    /// How long clients use the leaders that they know before they ask for the current ones.
+    /// Range for how long clients cache the partition leaders before refreshing them.
     pub view_lasts: Range<Duration>,
     /// Size of a journal file.
     pub file_bytes: u64,
@@ -78,20 +82,23 @@ pub struct Config {
     pub batch_bytes_max: u32,
     /// Flush interval of topics with `Durability::Replicated`.
     pub flush_interval: Duration,
-    /// Usual maximum length of a record's value, in bytes.
+    /// Maximum length of a record's value, in bytes. About 1% of the batches use a larger limit.
     pub value_max: u32,
     pub batch_records_max: u32,
-    /// Whether consumer groups share partitions. Their offsets are in the last one of `topics`.
+    /// Whether the run has consumer groups. If so, the last entry of `topics` is the consumer offsets topic.
     pub groups: bool,
-    /// Whether there are transactions. The last three of `topics` have their records, their state and their offsets.
+    /// Whether the run has transactions. If so, the last three entries of `topics` are the topics for transactional
+    /// records, transaction state and consumer offsets.
     pub transactions: bool,
     pub features: Features,
-    /// Faults at fixed times, for tests of one scenario. Random
-    /// faults come in addition, as far as `features` allows them.
+    /// Faults to inject at fixed times, for tests of a specific scenario.
+    /// The random faults enabled in `features` are injected as well.
     pub script: Vec<(Duration, Fault)>,
-    /// When the first node crashes, counted in inputs and outputs of all shards, and how it crashes.
+    /// Schedules a crash of node 0, as (event count, kind of crash).
+    /// The node crashes after that many events. Every input or output of any shard is one event.
     pub crash_at: Option<(u64, Crash)>,
-    /// Whether a durable bit of each shard's journal flips whenever a node goes down.
+    /// Whether to corrupt a node's journals each time the node goes down.
+    /// One bit of flushed data is flipped in each shard's journal.
     pub rot: bool,
 }
 
@@ -105,15 +112,16 @@ pub struct Topic {
 }
 
 impl Config {
-    /// Returns the configuration of a single node for a seed, with every
-    /// feature on, or, in a `swarm`, with a random subset of the features
-    /// on. Some bugs show only while certain features are off.
+    /// Generates the configuration of a single-node run from a random seed.
+    ///
+    /// If `swarm` is set, a random subset of the features (kinds of faults and client behavior) is enabled.
+    /// Otherwise all single-node features are enabled. Some bugs appear only while certain features are off.
     pub fn of_seed(seed: u64, swarm: bool) -> Self {
         let all = Features::OF_ONE_NODE;
         Self::with(seed, if swarm { all.swarm(&mut Rng::new(seed, "features", 0)) } else { all })
     }
 
-    /// Returns the configuration of a single node for a seed.
+    /// Generates the configuration of a single-node run from a random seed, with the given features.
     pub fn with(seed: u64, features: Features) -> Self {
         let mut r = Rng::new(seed, "config", 0);
         let r = &mut r;
@@ -181,8 +189,8 @@ impl Config {
         if self.features.stall { self.fault_lasts.end / 4 } else { Duration::ZERO }
     }
 
-    /// Returns the longest time from sending a read to a single node until its answer of `bytes` bytes has arrived.
-    /// Assumes that the read need not wait for records.
+    /// Returns the maximum round-trip time of a read in a single-node run. `bytes` is the size of the response.
+    /// Assumes that the read does not wait for new records.
     pub fn read_max(&self, bytes: usize) -> Duration {
         // Any step may take up to ten times its usual maximum.
         let longest = |range: &Range<Duration>| range.end * 10;
@@ -200,27 +208,30 @@ impl Config {
         hops + longest(&self.net) * (pieces + 1) + reads + turns + self.stall_max() * 3
     }
 
-    /// Returns the age at which records of a topic with `Durability::Replicated` have been flushed.
-    /// This is the flush interval, plus the longest time that the disk, which may be slow, and
-    /// the core may take for several flushes in a row and a new file.
+    /// Returns the maximum time until a record of a `Durability::Replicated` topic is flushed.
+    ///
+    /// This is the flush interval plus worst-case disk and CPU delays. Set `is_slow` if a fault has slowed the disk.
     pub fn flush_max(&self, is_slow: bool) -> Duration {
         let factor = if is_slow { self.slow_factor } else { 1 };
         let flush = self.disk.flush_max(factor) * 3 + self.disk.prepare.end * 10 * factor;
         self.flush_interval + flush + self.stall_max() + self.wake.end * 40
     }
 
-    /// Whether clients produce to the partition and read it. They leave the offsets of groups alone.
+    /// Whether the ordinary producers and consumers use this partition.
+    /// They do not use the topics reserved for consumer groups and transactions.
     pub fn is_for_clients(&self, partition: PartitionId) -> bool {
         !(self.groups || self.transactions) || partition.topic.0 <= self.client_topics() as u128
     }
 
-    /// Returns the number of topics for plain producers. They come first in `topics`.
+    /// Returns the number of topics for ordinary, non-transactional producers. These topics come first in `topics`.
     pub fn client_topics(&self) -> usize {
         self.topics.len() - if self.transactions { 3 } else { usize::from(self.groups) }
     }
 
-    /// Whether the run must limit how many nodes lose unflushed records at the same time, because a topic of
-    /// a cluster has `Durability::Replicated`. A single node may lose them, and is judged accordingly.
+    /// Whether the simulator must limit how many nodes lose unflushed records at the same time.
+    ///
+    /// The limit applies to cluster runs that have a `Durability::Replicated` topic.
+    /// A single-node run needs no limit, because its checkers allow such a loss.
     pub fn is_frugal(&self) -> bool {
         self.nodes > 1 && self.topics.iter().any(|t| t.durability == Durability::Replicated)
     }

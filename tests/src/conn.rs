@@ -29,9 +29,10 @@ pub struct Conn {
     pub up: Lane,
     /// Whether the connection is open as far as the shard knows.
     pub open: bool,
-    /// Whether the client has left the connection.
+    /// Whether the client has closed its side of the connection.
     pub abandoned: bool,
-    /// Whether the shard's end is closed. The client may still receive the bytes in `kernel`.
+    /// Whether the shard's side of the connection is closed.
+    /// The client may still receive bytes that the kernel has buffered.
     pub closed: bool,
     pub inbox: Inbox,
     pub outbox: Outbox,
@@ -78,12 +79,12 @@ impl Conn {
         !self.abandoned && ((self.reading && !self.kernel.is_empty()) || self.closed)
     }
 
-    /// Removes and returns all bytes in the kernel's buffer, which the client reads now.
+    /// Drains the kernel's buffer, and returns the bytes for delivery to the client.
     pub fn arrivals(&mut self) -> BytesMut {
         std::mem::take(&mut self.kernel)
     }
 
-    /// Closes the connection because the node has ended. Bytes in the kernel's buffer may be lost.
+    /// Closes the node's side of the connection when the node goes down. Bytes in transit to the client may be lost.
     pub fn cut_off(&mut self, rng: &mut Rng) {
         self.closed = true;
         self.open = false;

@@ -1,5 +1,5 @@
-//! A simulated consumer. It reads partitions from the leader or from any replica, waits for new
-//! records, asks where logs begin and end, and passes every answer to the judge.
+//! A simulated consumer. It fetches from leaders and followers, waits for new records, and queries start and end
+//! offsets. Every response goes to the invariant checkers.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
-//! A scripted control core for a single node, in the place of the real one. It assigns partitions to shards, answers the
-//! requests of client sessions, and changes assignments when a fault asks for that. Its committed metadata survives every
-//! crash.
+//! A scripted stand-in for the control core in single-node runs.
+//!
+//! The stand-in assigns partitions to shards, answers client requests, and injects faults by changing assignments.
+//! Its committed metadata survives every crash.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +22,9 @@ use crate::world::Upset;
 const SELF: NodeId = NodeId(1);
 /// The id of a node that holds replicas but never answers.
 const OTHER: NodeId = NodeId(2);
-/// Lowest number of topics while faults delete and create topics. [`TOPICS_MAX`] is the highest number.
+/// Minimum number of topics in a run that creates and deletes topics at random.
 const TOPICS_MIN: usize = 1;
+/// Maximum number of topics in a run that creates and deletes topics at random.
 const TOPICS_MAX: usize = 6;
 
 type Cx<'a, W> = plane::Cx<'a, W, ScriptedControl>;
@@ -42,7 +44,8 @@ pub struct ScriptedControl {
 struct State {
     /// Metadata revision of the partition's last change.
     changed: Revision,
-    /// Whether the partition's assignment keeps its high watermark from advancing.
+    /// Whether the high watermark cannot advance.
+    /// Either the ISR includes an unresponsive replica, or the ISR is below its minimum size.
     frozen: bool,
 }
 
@@ -60,13 +63,13 @@ enum Change {
     LoseLeader,
     RaiseIsrMin,
     WidenIsr,
-    /// Ends the faults of the partition: this node becomes the leader
-    /// and the only in-sync replica, and the minimum ISR becomes 1.
+    /// Undoes the faults injected into the assignment.
+    /// The node under test becomes the leader and the only in-sync replica. The minimum ISR becomes 1.
     Heal,
 }
 
 impl<W: Wire> Plane<W> for ScriptedControl {
-    /// The partition whose faults end when the event fires.
+    /// The partition to heal when a timer fires. Healing undoes injected faults, such as the loss of the leader.
     type Event = PartitionId;
     type Judge = Checkers;
 
@@ -86,7 +89,7 @@ impl<W: Wire> Plane<W> for ScriptedControl {
         Ok(())
     }
 
-    /// Some partitions get a new leader epoch, as after an election.
+    /// Handles a start of the node. Bumps the leader epoch of a random subset of the partitions, as an election would.
     fn start(&mut self, _: usize, cx: &mut Cx<'_, W>) -> Verdict {
         let lucky: Vec<_> = self.metadata.partitions.keys().copied().filter(|_| cx.rng.flip()).collect();
         if !lucky.is_empty() {
@@ -185,7 +188,7 @@ impl<W: Wire> Plane<W> for ScriptedControl {
         }
     }
 
-    /// A node stops only after all of its shards have recovered.
+    /// Tells all shards to stop. Does nothing if any shard is still recovering.
     fn stop(&mut self, _: usize, cx: &mut Cx<'_, W>) -> Verdict {
         if self.shards.iter().all(|s| s.ready) {
             self.stopping = true;

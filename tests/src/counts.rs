@@ -1,4 +1,4 @@
-//! A macro that defines a struct of counters. They show that the runs reached each code path.
+//! A macro that defines a struct of counters. The counters show which code paths a simulation has reached.
 
 macro_rules! counts {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {

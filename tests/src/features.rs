@@ -1,4 +1,4 @@
-//! The kinds of events that may happen in a run. A run has either all of them, or a random set.
+//! Feature flags that enable faults and behaviors in a simulation run. A run enables all flags or a random subset.
 
 use crate::rng::Rng;
 
@@ -13,7 +13,7 @@ macro_rules! features {
         impl Features {
             const ALL: Self = Self { $($name: true,)* };
 
-            /// Keeps each feature with a chance of one half.
+            /// Returns a random subset of the enabled features. Each stays enabled with probability 1/2.
             pub fn swarm(self, rng: &mut Rng) -> Self {
                 Self { $($name: rng.flip() && self.$name,)* }
             }
@@ -43,7 +43,7 @@ features! {
     /// The network loses everything that one node sends to another.
     cut_one_way,
     cut_both_ways,
-    /// A node can send nothing to the other nodes, receive nothing from them, or both.
+    /// Cuts a node off from all other nodes, in one or both directions.
     isolate,
     /// The path between a node and the controller is cut, in one or both directions.
     cut_control,
@@ -61,7 +61,7 @@ features! {
     moves,
     /// Clients disconnect in the middle of a request.
     disconnects,
-    /// Clients sometimes ask a node that does not lead.
+    /// Clients sometimes send a request to a random node instead of the partition's leader.
     lost_clients,
     /// Clients learn of new leaders late.
     late_clients,
@@ -74,7 +74,7 @@ features! {
     small_files,
     /// Consumers read from any replica.
     follower_reads,
-    /// Replication streams have little credit, and little room for unsent bytes.
+    /// Shrinks the flow-control windows and send buffers of replication streams.
     small_windows,
     /// Clients stop reading from their connections for a while.
     paused_clients,
@@ -83,24 +83,24 @@ features! {
     /// Producers send several batches in one append.
     multi_batches,
     acks_none,
-    /// Some producers of a single node are idempotent.
+    /// Some producers are idempotent. Applies to single-node runs.
     idempotent,
-    /// Topics are created and deleted.
+    /// Creates and deletes topics at random during the run.
     topics,
-    /// The leader epoch of a partition grows, though nothing else changes.
+    /// Bumps the leader epoch of a random partition without changing its leader or ISR.
     epochs,
     /// A partition has no leader for a while.
     leaderless,
     /// A partition has too few in-sync replicas for a while.
     isr_min,
-    /// The ISR of a partition includes a replica that never answers, for a while.
+    /// Temporarily adds an unresponsive replica to the ISR of a partition.
     isr_wide,
     /// Old metadata deltas arrive again.
     stale_deltas,
 }
 
 impl Features {
-    /// What may happen to a node that is alone, under a scripted control core.
+    /// The faults and client behaviors available in a single-node run. Those that need a cluster are disabled.
     pub const OF_ONE_NODE: Self = Self {
         blackout: false,
         pause: false,
@@ -120,7 +120,8 @@ impl Features {
         ..Self::ALL
     };
 
-    /// The features of a cluster run. Its control planes are real, so scripted changes of the metadata are off.
+    /// The faults and client behaviors available in a cluster run. Faults that edit the metadata directly are disabled,
+    /// because they need the scripted control core of a single-node run.
     pub const OF_CLUSTER: Self = Self {
         idempotent: false,
         topics: false,

@@ -1,8 +1,8 @@
-//! The simulator's own client protocol, with one operation in each frame. It drives shards
-//! without the details of a real protocol, and keeps the contract of [`Front`].
+//! A minimal client protocol for the simulator, with one operation per frame. It implements [`Front`], the server
+//! side of a protocol, so that tests can drive shards without Kafka's wire format.
 //!
-//! A session answers requests in the order in which they came. If a read finds too few bytes, it
-//! waits, and is repeated once: when the partition has more records, or when the wait time is over.
+//! A session answers requests in order. A read that finds too few bytes waits for new records or for its timeout.
+//! The read is then retried once.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -18,19 +18,19 @@ use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError, Token};
 
 use crate::wire::{Call, Heard, Metadata, ReadCall, ReadSaid, Said, Wire};
 
-/// The clients' side of the simulator's own protocol. [`SimFront`] is the shards' side.
+/// The client side of the simulator's minimal test protocol. [`SimFront`] is the server side.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimWire;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimFront;
 
-/// The open requests of one connection, oldest first.
+/// The server-side state of one client connection: the requests still in progress, oldest first.
 #[derive(Debug, Default)]
 pub struct SimSession {
+    /// The requests in progress. Their tokens are consecutive, except for gaps left by appends with `acks=0`.
     slots: VecDeque<Slot>,
-    /// Token of the next operation. The tokens in `slots` are
-    /// consecutive, except that appends with acks 0 may be missing.
+    /// The id (token) for the next request on this connection.
     next_token: u64,
 }
 
@@ -43,7 +43,7 @@ struct Slot {
 
 #[derive(Debug)]
 enum State {
-    /// An append with acks 0. The client gets no answer; if the append fails, the connection is closed.
+    /// The request is an append with `acks=0`, which gets no response. If the append fails, the connection is closed.
     Unanswered,
     Asked,
     Watching(ReadCall, ReadState),
@@ -53,7 +53,7 @@ enum State {
 /// An answer that waits until all earlier requests are answered.
 #[derive(Debug)]
 struct Reply {
-    /// The answer without its records. Its metadata revision is filled in when the answer is sent.
+    /// The encoded response, without the records. The field for the shard's metadata revision is filled in on sending.
     head: BytesMut,
     records: Vec<Bytes>,
 }
@@ -305,8 +305,8 @@ impl SimSession {
         self.slots.binary_search_by_key(&token, |s| s.token).ok()
     }
 
-    /// Repeats a read that has waited, because the partition has more records or the
-    /// wait time is over. The client gets the second result even if it is empty.
+    /// Retries a waiting read. Called when the partition has new records or the read's wait time expires.
+    /// The client gets the result of the retry even if it is empty.
     fn read_again(&mut self, cx: &mut Cx<'_, SimFront>, at: usize) {
         let slot = &mut self.slots[at];
         let State::Watching(read, state) = &mut slot.state else { return };

@@ -20,14 +20,18 @@ use crate::shadow::{Shadow, Wanted};
 use crate::wire::{ReadCall, ReadSaid};
 use crate::world::Counts;
 
-/// What clients had heard when a call was sent. The answer must not fall behind that.
+/// A snapshot of what clients knew about a partition when a request was sent, mainly its high watermark.
+/// The response must not report an older state.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Known {
-    /// For a single node: the high watermarks that clients had heard of.
+    /// The high watermarks that clients had seen before a request. [`Judge::least`] derives the response's lower bound
+    /// from these values. Used only in single-node runs.
     pub floor: Floor,
-    /// For a cluster: the lowest high watermark that the called node may return as a leader. `led` is the partition's
-    /// latest leader epoch, if the node had been seen to lead in that epoch.
+    /// Lower bound for the high watermark in a leader's response. Used only in cluster runs.
+    /// The bound includes only the values that the target node must know.
     pub least: u64,
+    /// The partition's latest leader epoch when the request was sent. `None` unless the checkers had seen the target
+    /// node lead in that epoch. Used only in cluster runs.
     pub led: Option<LeaderEpoch>,
 }
 
@@ -38,13 +42,14 @@ pub trait Judge: Debug {
 
     fn shadow(&mut self) -> &mut Shadow;
 
-    /// Returns the lines about calls and answers for the printed trace; `None` if the run is not printed.
+    /// Returns the trace lines that describe client requests and responses. `None` if the run prints no trace.
     fn story(&mut self) -> Option<&mut Vec<String>>;
 
-    /// Returns the checker of the metadata revisions that sessions show to clients.
+    /// Returns the checker for metadata revisions. The revision reported on a client connection must never decrease.
     fn revisions(&mut self) -> &mut Revisions;
 
-    /// Adds the current state of the run, such as the node's incarnation, to the parameters of a new batch.
+    /// Called before a producer builds a batch.
+    /// Lets the checkers tag the batch with data for later checks, such as the broker's current incarnation.
     fn on_wanted(&self, _: &mut Wanted) {}
 
     fn on_sent(&mut self, _: Uid) {}
@@ -59,8 +64,7 @@ pub trait Judge: Debug {
         false
     }
 
-    /// Whether the node that got the call led the partition when the
-    /// call was sent, and no later leader epoch has begun since.
+    /// Whether a request's target node has led the partition, in one leader epoch, ever since the request was sent.
     fn has_led(&self, _: &Open, _: PartitionId) -> bool {
         true
     }
@@ -68,7 +72,8 @@ pub trait Judge: Debug {
     /// Whether any client was told that the batch is in the log.
     fn is_in_log(&self, uid: Uid) -> bool;
 
-    /// Checks and records that a producer was told that its batch is not in the log and never will be.
+    /// Records that a batch was definitely refused, so the batch must never appear in the log.
+    /// Fails if a client has already been told that the batch is in the log.
     fn on_refused(&mut self, uid: Uid, error: PartitionError) -> Verdict {
         if self.is_in_log(uid) {
             return Err(broken("content", format!("{uid:?} is in the log and was refused: {error}")));
@@ -77,7 +82,8 @@ pub trait Judge: Debug {
         Ok(())
     }
 
-    /// Returns the lowest high watermark that the answer to a call may have.
+    /// Returns the lowest high watermark that a node may report for `partition`.
+    /// `known` is the partition state that clients had seen before sending the request.
     fn least(&self, partition: PartitionId, known: &Known) -> u64;
 
     /// Checks the records that a consumer got. Returns their batches and the offset to read next.
@@ -90,19 +96,24 @@ pub trait Judge: Debug {
         config: &Config,
     ) -> Result<(Vec<Batch>, u64), Violation>;
 
-    /// Checks the answer to the question where the committed records end.
+    /// Checks the response to a query for the latest offset, which is the end of the committed records.
     fn on_latest(&mut self, open: &Open, partition: PartitionId, offset: u64, now: Instant) -> Verdict;
 
-    /// Checks the answer to the question which record has the largest timestamp. There must be one.
+    /// Checks the response to a query for the record with the largest timestamp.
+    /// Called only if the query found a record.
     fn on_largest(&mut self, open: &Open, partition: PartitionId, offset: Offset, now: Instant) -> Verdict;
 
-    /// Checks the whole log of one replica. `log` has its batches, which were read up to `end`.
+    /// Checks the whole log of one replica.
+    /// `log` lists the base offset and id of each batch read from the replica, up to offset `end`.
     fn audit(&mut self, partition: PartitionId, node: usize, log: &[(u64, Uid)], end: u64) -> Verdict;
 
     fn on_start(&mut self, node: usize, life: u32);
 
-    /// Handles a crash. Records of a topic with `Durability::Replicated` must survive it if a client heard
-    /// of them at least `flush_within` earlier. If `flush_within` is `None`, they need not survive.
+    /// Records a node crash.
+    ///
+    /// `flush_within` is the flush deadline for topics that acknowledge before flushing (`Durability::Replicated`).
+    /// Their records must survive if a client learned of them at least that long before the crash.
+    /// `None` means that there is no deadline.
     fn on_crash(&mut self, _: Instant, _flush_within: Option<Duration>) {}
 
     /// Handles a clean stop of a node, which has flushed everything.

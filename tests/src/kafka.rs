@@ -1,9 +1,8 @@
-//! The clients' side of Kafka's protocol, for shards with the real Kafka front. It knows one version
-//! of each request, and is written by hand so that it shares no code with the codec under test.
+//! A client-side codec for the Kafka protocol, used to test shards through their real Kafka request handling.
 //!
-//! The versions are Produce 7, Fetch 11, ListOffsets 7 and InitProducerId 0.
-//! ListOffsets 7 is the first version that can search for the largest timestamp, and it
-//! has the protocol's "flexible" encoding. Source: the protocol guide of Apache Kafka.
+//! The codec shares no code with the codec under test. It supports one version of each request: Produce 7, Fetch 11,
+//! ListOffsets 7 and InitProducerId 0. ListOffsets 7 is the first version that can search for the largest timestamp,
+//! and it has the protocol's "flexible" encoding. Source: the protocol guide of Apache Kafka.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -246,8 +245,7 @@ fn new_producer(b: &mut Bytes) -> Decoded {
     Ok(Ok(Said::Producer(ProducerId(id), ProducerEpoch(epoch))))
 }
 
-/// Skips the fields before the result for the only partition: the number of
-/// topics, the topic's name, the number of partitions and the partition's index.
+/// Advances `b` to the partition's result in a response that has one topic and one partition.
 fn expect_one_partition(b: &mut Bytes) -> Result<(), bytes::TryGetError> {
     let _topics = b.try_get_i32()?;
     let name = usize::try_from(b.try_get_i16()?).unwrap_or(0).min(b.len());
@@ -261,8 +259,8 @@ fn offset(wire: i64) -> Result<Offset, PartitionError> {
     Offset::from_wire(wire).ok_or(PartitionError::StorageFailed)
 }
 
-/// Converts a Kafka error code; code 0 means no error. If several errors
-/// share the code, this returns the one that promises the client least.
+/// Converts a Kafka error code to a `PartitionError`, or to `None` for code 0.
+/// If several errors share a code, picks the error that promises the client the least.
 fn refused(code: i16) -> Result<Option<PartitionError>, String> {
     use PartitionError as E;
     Ok(Some(match code {

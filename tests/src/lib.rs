@@ -1,19 +1,35 @@
-//! Highwater's deterministic simulator. It runs the pure cores unchanged, in virtual time
-//! and on simulated disks and networks, while checkers compare what clients see with the
-//! invariants. One seed decides everything, so the same seed always gives the same run.
+//! Highwater's deterministic simulator.
 //!
-//! - [`world`] simulates nodes with their shards, clients and faults, whether one node or a [`cluster`];
-//!   [`config`] says how large, fast and faulty; [`disk`], [`conn`], [`links`] and [`net`] are parts of it
-//! - [`node`] builds the shards of a single node, and [`control`] is its scripted control core, as [`plane`] asks for one
-//! - [`client`], with [`producer`], [`consumer`] and [`auditor`], is
-//!   the workload; [`wire`] makes it independent of the client protocol
-//! - [`kafka`] speaks Kafka's protocol, and [`front`] a simpler one of the simulator's own;
-//!   [`records`] is a second codec for record batches, which shares no code with the one under test
-//! - [`checkers`] compare the answers, which they get as a [`judge`], with the [`shadow`], which records what producers sent
-//! - [`logs`] simulates the log of one shard, [`controls`] several
-//!   control planes, and [`rafts`] the metadata's Raft group
-//! - [`args`] reads the command lines of the simulator and the fuzzer
-//! - [`toy`] is a small shard with deliberate bugs, which test the checkers
+//! The simulator runs the production state machines unchanged, in virtual time and on simulated disks and networks.
+//! Checkers compare what clients see with the invariants. The same random seed always gives the same run.
+//!
+//! Nodes and their environment:
+//!
+//! - [`world`] simulates nodes with their shards, clients and faults. A run has one node or a [`cluster`].
+//! - [`config`] sets the sizes, speeds and faults of a run.
+//! - [`disk`], [`conn`], [`links`] and [`net`] simulate disks, connections and the network.
+//! - [`node`] builds the shards of a node.
+//! - [`plane`] is the interface to a control plane. [`control`] is a scripted implementation for single-node runs.
+//!
+//! Clients:
+//!
+//! - [`client`], [`producer`], [`consumer`] and [`auditor`] generate the workload.
+//! - [`wire`] is the interface to a client protocol. [`kafka`] implements Kafka's protocol, and [`front`] implements a
+//!   simpler test protocol.
+//! - [`records`] is a codec for record batches that shares no code with the codec under test.
+//!
+//! Checks:
+//!
+//! - [`shadow`] records what producers sent.
+//! - [`checkers`] compares responses with that record. [`judge`] is the interface that passes it the responses.
+//! - [`toy`] is a small shard with deliberate bugs, which test the checkers.
+//!
+//! Other modules:
+//!
+//! - [`logs`] simulates the log of one shard.
+//! - [`controls`] simulates several control planes.
+//! - [`rafts`] simulates the metadata Raft group.
+//! - [`args`] parses the command lines of the simulator and the fuzzer.
 
 #![expect(missing_docs, reason = "only the binaries and tests of this package use its items")]
 

@@ -1,8 +1,9 @@
-//! A connection between two shards of different nodes. Each direction holds the bytes that the sender's kernel has not
-//! accepted yet, those in transit, and those that are not yet a whole frame at the receiver.
+//! A simulated connection between two shards on different nodes. Each direction buffers bytes at three stages:
+//! - at the sender, until the kernel accepts them
+//! - in transit
+//! - at the receiver, until a frame is complete
 //!
-//! This module is pure data: [`crate::world`] decides when bytes
-//! move and when the ends learn that the connection is closed.
+//! This module only holds state. [`crate::world`] decides when bytes move and when a shard notices a close.
 
 use std::collections::VecDeque;
 
@@ -75,8 +76,8 @@ impl End {
         self.open && !self.outbox.is_empty() && self.unconfirmed < socket_bytes
     }
 
-    /// Moves some of the shard's unsent bytes into the kernel's buffer.
-    /// They arrive at `at` or later. Returns how many bytes were moved.
+    /// Simulates a socket write: moves some bytes from this end's outbox into the simulated kernel buffer.
+    /// The bytes reach the other end no earlier than `at`. Returns the number of bytes moved.
     pub fn take(&mut self, socket_bytes: usize, at: Instant, rng: &mut Rng) -> usize {
         let bytes = self.outbox.take(socket_bytes.saturating_sub(self.unconfirmed), rng);
         let len = bytes.len();
@@ -100,7 +101,7 @@ impl End {
         self.unconfirmed -= bytes;
     }
 
-    /// Acknowledges all bytes that have arrived at the other end.
+    /// Treats all sent bytes as acknowledged by the peer, except bytes that are still in transit.
     pub fn confirm_arrived(&mut self) {
         self.unconfirmed = self.pipe.iter().map(|p| p.1.len()).sum();
     }

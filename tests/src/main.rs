@@ -1,4 +1,4 @@
-//! Runs the simulator, for one seed or for many on all cores, until one fails.
+//! Runs the simulator on one seed, or on many seeds in parallel. Stops at the first failure.
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock to say how fast it was")]
 
@@ -35,7 +35,7 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
 struct Args {
     first: u64,
     end: u64,
-    /// Minimum duration of the whole run. If all seeds below `end` are done earlier, higher seeds follow.
+    /// Minimum duration of the whole run. After the requested seeds, higher seeds run until this time has passed.
     at_least: Duration,
     swarm: Option<bool>,
     node: Option<String>,
@@ -43,15 +43,15 @@ struct Args {
     trace: bool,
 }
 
-/// One seed of one of the simulations.
+/// One run to execute: which simulation, and with which random seed.
 #[derive(Clone, Copy, Debug)]
 enum Task {
     Nodes(Job),
-    /// The log of one shard.
+    /// Simulates the log storage of one shard, with this seed.
     Log(u64),
-    /// Several control planes.
+    /// Simulates the control planes of several nodes, with this seed.
     Control(u64),
-    /// The Raft group of the metadata.
+    /// Simulates the Raft group that replicates the metadata, with this seed.
     Raft(u64),
 }
 
@@ -64,7 +64,9 @@ struct Ran {
 }
 
 impl Task {
-    /// Returns the task of a seed; `None` if there is no such node.
+    /// Creates a task from a seed and the values of the `--node` and `--swarm` options.
+    ///
+    /// Returns `None` if `node` is not the name of a simulation.
     fn new(node: Option<&str>, seed: u64, swarm: Option<bool>) -> Option<Self> {
         let usual = Job::of_seed(seed);
         let job = Job { swarm: swarm.unwrap_or(usual.swarm), ..usual };
@@ -171,7 +173,8 @@ impl Args {
         self.end == self.first + 1 && self.at_least.is_zero()
     }
 
-    /// Whether `seed` is still to be run, if the first seed started at `began`.
+    /// Returns whether to run `seed`. Seeds beyond the requested range run too, until the minimum duration
+    /// (`--seconds`) has passed since `began`.
     fn wants(&self, seed: u64, began: Instant) -> bool {
         seed < self.end || began.elapsed() < self.at_least
     }

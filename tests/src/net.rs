@@ -22,7 +22,7 @@ pub struct Standing {
     pub life: u32,
     /// Start of this incarnation.
     pub born: Instant,
-    /// What the node's monotonic clock read at `born`.
+    /// The value of the node's monotonic clock when this incarnation started.
     pub uptime: Duration,
     /// End of the node's last pause. Until then, the node does not run.
     pub paused_until: Instant,
@@ -31,8 +31,8 @@ pub struct Standing {
 #[derive(Debug)]
 pub struct Net {
     nodes: Vec<Standing>,
-    /// Number of cuts in force on the path from one node to another, as `cuts[from][to]`.
-    /// The index after that of the last node stands for the controller.
+    /// Number of active faults that block traffic from one node to another, as `cuts[from][to]`. This is a count
+    /// because faults can overlap. The last row and the last column are for the controller.
     cuts: Vec<Vec<u32>>,
     /// Additional latency on the path from one node to another, as `lags[from][to]`.
     lags: Vec<Vec<Duration>>,
@@ -63,7 +63,7 @@ impl Net {
         self.nodes.is_empty()
     }
 
-    /// Returns the index that stands for the controller at the ends of paths.
+    /// Returns the pseudo node index of the controller, for use as a `from` or `to` argument.
     pub fn controller(&self) -> usize {
         self.nodes.len()
     }

@@ -1,4 +1,4 @@
-//! Builds nodes of real shards, which speak either the simulator's own protocol or Kafka's.
+//! Builds simulated nodes that run the real shard code. Clients use the Kafka protocol or a minimal test protocol.
 
 use std::time::Duration;
 

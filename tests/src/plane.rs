@@ -1,4 +1,4 @@
-//! The control planes of a simulated node or cluster, as [`crate::world`] sees them.
+//! The interface through which the simulation, [`crate::world`], drives each node's control plane.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub type FromShard<W> = ToControl<<<W as Wire>::Front as Front>::Request>;
 /// The committed assignments, whether or not any node has applied them.
 pub type Truth = BTreeMap<PartitionId, Assignment>;
 
-/// What the control planes see of the simulation, and where they put their outputs.
+/// The context for a call to a control plane: the simulation's state, and queues for outgoing messages and timers.
 pub struct Cx<'a, W: Wire, P: Plane<W>> {
     pub now: Instant,
     pub config: &'a Config,
@@ -38,17 +38,19 @@ pub struct Cx<'a, W: Wire, P: Plane<W>> {
 
 /// The control planes of all nodes.
 pub trait Plane<W: Wire>: Sized + 'static {
-    /// Something that happens to the control planes later.
+    /// An event that the control planes schedule for themselves. The simulation delivers the event when it is due.
     type Event;
-    /// The checkers for the nodes. The control planes choose the type, because the guarantees depend on them.
+    /// The invariant checkers for the nodes. Each implementation picks its own checkers, because different control
+    /// planes give clients different guarantees.
     type Judge: Judge;
 
     fn new(config: &Config) -> Self;
 
     fn begin(&mut self, cx: &mut Cx<'_, W, Self>) -> Verdict;
 
-    /// Starts the control plane of a node's new incarnation. The
-    /// node's shards report on their own when they have recovered.
+    /// Starts the control plane of a node that has just booted.
+    ///
+    /// The control plane need not poll the node's shards: each shard reports when it has finished recovery.
     fn start(&mut self, node: usize, cx: &mut Cx<'_, W, Self>) -> Verdict;
 
     /// Ends the control plane of a node that went down.
@@ -64,7 +66,7 @@ pub trait Plane<W: Wire>: Sized + 'static {
 
     fn on_event(&mut self, event: Self::Event, cx: &mut Cx<'_, W, Self>) -> Verdict;
 
-    /// Applies a fault of the metadata.
+    /// Injects a control-plane disruption, such as a controller failover or a replica move.
     fn inflict(&mut self, upset: Upset, cx: &mut Cx<'_, W, Self>) -> Verdict;
 
     /// Ends the faults that [`Self::inflict`] began.
@@ -84,7 +86,9 @@ pub trait Plane<W: Wire>: Sized + 'static {
     /// Returns the partitions to which clients produce.
     fn partitions(&self, config: &Config) -> impl Iterator<Item = PartitionId>;
 
-    /// Returns the committed assignments; `None` if there is only one node, which then gets all calls.
+    /// Returns each partition's committed assignment, which names its leader and replicas.
+    ///
+    /// Returns `None` in a single-node simulation, where clients send every request to that node.
     fn truth(&self) -> Option<&Truth> {
         None
     }
@@ -109,7 +113,7 @@ pub trait Plane<W: Wire>: Sized + 'static {
         None
     }
 
-    /// Makes the node of each pair the leader of the pair's partition, if the node is in sync.
+    /// Transfers the leadership of each listed partition to the node listed with it, if that node is in sync.
     fn hand_over(&mut self, _: &[(PartitionId, NodeId)], _: &mut Cx<'_, W, Self>) {}
 
     fn count(&self, _: &mut Counts) {}

@@ -1,5 +1,7 @@
-//! A simulated producer. A plain producer sends each batch once. An
-//! idempotent one sends a batch to the current leader until it is acknowledged.
+//! A simulated producer, either plain or idempotent.
+//!
+//! A plain producer sends each batch once. An idempotent producer retries each batch, at the current leader, until the
+//! batch is acknowledged.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,19 +30,22 @@ const BACKOFF: Duration = Duration::from_millis(3);
 #[derive(Debug)]
 pub struct Producer {
     client: u64,
-    /// Number of batches that are still to be made. `burst` of them come before the next long pause.
+    /// Number of batches that this producer has yet to create.
     budget: u32,
+    /// Number of batches left in the current burst. The producer takes a long pause between bursts.
     burst: u32,
     pipeline: usize,
     lanes_made: u64,
-    /// Whether a producer that is idempotent waits for the leader only.
+    /// Whether an idempotent producer uses `acks=1` instead of `acks=all`. Unlike Kafka's own client, the simulated
+    /// producer allows this combination.
     acks_leader: bool,
     idempotent: bool,
     id: Option<(u64, u16)>,
     asked: bool,
     tracks: BTreeMap<PartitionId, Track>,
-    /// Number of batches that were acknowledged, and of appends that failed.
+    /// Number of batches that were acknowledged.
     pub acked: u64,
+    /// Number of append requests that were answered with an error.
     pub refused: u64,
 }
 
@@ -133,7 +138,7 @@ impl Producer {
         call
     }
 
-    /// Returns a call that sends a failed batch again, if one is due.
+    /// Returns a request that resends a failed batch, or `None` if no retry is due.
     fn again(&mut self, scene: &mut Scene<'_>, rng: &mut Rng) -> Option<Move> {
         let acks = self.acks();
         for (&partition, track) in &mut self.tracks {
@@ -274,7 +279,7 @@ fn hear_plain(open: &Open, result: Result<Offset, PartitionError>, scene: &mut S
     Ok(())
 }
 
-/// Draws the size of the next batch.
+/// Returns the parameters of the next batch, with a random record count and a random value length.
 fn wanted(partition: PartitionId, lane: Lane, scene: &Scene<'_>, rng: &mut Rng) -> Wanted {
     let config = scene.config;
     let value_max = if rng.chance(10) { 40_000 } else { config.value_max };
@@ -291,7 +296,7 @@ fn timeout(rng: &mut Rng) -> Duration {
     Duration::from_millis(*rng.pick(&[5, 50, 500, 2000]))
 }
 
-/// Whether the error proves that none of the append's `batches` batches is in the log.
+/// Whether the error proves that an append wrote nothing to the log. `batches` is the append's batch count.
 fn is_definite(e: PartitionError, batches: usize) -> bool {
     use PartitionError as E;
     match e {
@@ -304,7 +309,8 @@ fn is_definite(e: PartitionError, batches: usize) -> bool {
     }
 }
 
-/// Whether the error blames the batch or its producer, which must not happen if both are valid.
+/// Returns whether the error says that the batch or its producer epoch is invalid. A well-behaved producer must
+/// never get such an error.
 fn is_fault_of_batch(e: PartitionError) -> bool {
     use PartitionError as E;
     matches!(

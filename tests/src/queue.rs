@@ -10,7 +10,7 @@ use crate::rng::Rng;
 #[derive(Debug)]
 pub struct Queue<E> {
     heap: BinaryHeap<Reverse<(Instant, u32, u32)>>,
-    /// The events. They are kept outside of the heap, which then only has to move small items.
+    /// The events. The `BinaryHeap` holds only indexes into this vector, so that its items are cheap to move.
     slots: Vec<Option<E>>,
     free: Vec<u32>,
     rng: Rng,
@@ -51,8 +51,8 @@ pub struct Lane {
 }
 
 impl Lane {
-    /// Returns the arrival time of the next message: `at`, or
-    /// just after the previous message if that one arrives later.
+    /// Returns the arrival time of a message that is due at time `at`.
+    /// The message is delayed if it would otherwise overtake the previous message.
     pub fn arrival(&mut self, at: Instant) -> Instant {
         let after = Instant::from_nanos(self.last.as_nanos() + 1);
         self.last = at.max(after);

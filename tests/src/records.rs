@@ -36,7 +36,7 @@ impl Uid {
     }
 }
 
-/// The fields of a batch by which a broker recognizes what an idempotent producer has sent before.
+/// The batch header fields that a broker uses to detect duplicates from an idempotent producer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stamp {
     pub producer: u64,
@@ -127,7 +127,7 @@ pub struct Batch {
     pub leader_epoch: i32,
     pub records: u32,
     pub uid: Uid,
-    /// Hash of the part that a broker must not change. It equals the result of [`build`] if the batch is intact.
+    /// Hash of the batch bytes that a broker must not change. For an intact batch, [`build`] returned the same hash.
     pub hash: u64,
     pub len: usize,
 }

@@ -17,8 +17,9 @@ pub struct Rng {
 }
 
 impl Rng {
-    /// Creates the stream of `seed` for `purpose`. `index` separates the
-    /// users of one purpose, such as shards or clients.
+    /// Creates the random number stream that is determined by `seed`, `purpose` and `index`.
+    ///
+    /// `index` gives each shard or client its own stream for the same purpose.
     pub fn new(seed: u64, purpose: &str, index: u64) -> Self {
         let mut x = xxh3_64_with_seed(purpose.as_bytes(), seed) ^ index.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let state = std::array::from_fn(|_| {

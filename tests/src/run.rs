@@ -1,4 +1,4 @@
-//! Runs a seed on a chosen kind of node, and prints the command that runs it again.
+//! Runs one simulation with a given seed and node implementation, and formats the command line that reproduces the run.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use crate::node::{KafkaBuilder, ShardBuilder};
 use crate::toy::ToyBuilder;
 use crate::world::{Builder, Outcome, World};
 
-/// A seed, with the settings with which it is run.
+/// The parameters of one simulation run: the random seed and the settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Job {
     pub seed: u64,
@@ -19,9 +19,9 @@ pub struct Job {
 /// The kind of node that is under test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Node {
-    /// Real shards behind the simulator's own protocol.
+    /// Nodes run the production shard code, and clients use the simulator's minimal test protocol.
     Sim,
-    /// Real shards behind Kafka's protocol.
+    /// Nodes run the production shard code, and clients use the Kafka wire protocol.
     Kafka,
     Toy,
     /// Several nodes that replicate, with all their shards and control planes.
@@ -42,8 +42,9 @@ impl Node {
 }
 
 impl Job {
-    /// Returns the default job of a seed: odd seeds draw their features
-    /// at random, and two of every four seeds speak Kafka.
+    /// Returns the default settings for a seed:
+    /// - With an odd seed, each simulator feature is randomly turned on or off (swarm testing).
+    /// - Clients use the Kafka protocol if `seed % 4` is 2 or 3, and the simulator's own protocol otherwise.
     pub fn of_seed(seed: u64) -> Self {
         let node = if (seed / 2).is_multiple_of(2) { Node::Sim } else { Node::Kafka };
         Self { seed, swarm: seed % 2 == 1, node }
@@ -65,7 +66,7 @@ impl Job {
         }
     }
 
-    /// Runs the seed on nodes that `builder` builds, whatever `self.node` says.
+    /// Runs this job's simulation with shards from `builder`, instead of the job's usual shard implementation.
     pub fn run_with<B: Builder>(self, builder: B, print: bool) -> Outcome {
         World::new(self.config(), builder, print).run()
     }

@@ -84,7 +84,7 @@ pub struct Saboteur<M: Machine> {
     /// Disk operations that the shard was told are done, though the disk has not done them yet.
     told: Vec<OpNo>,
     count: u64,
-    /// Outputs that are held back until the machine has no others.
+    /// Outputs that are delayed in order to reorder them. They are released once the wrapped shard has no other output.
     late: VecDeque<Output<M::Front>>,
 }
 
@@ -94,7 +94,9 @@ impl<M: Machine> Saboteur<M> {
         self.count.is_multiple_of(n)
     }
 
-    /// Applies the sabotage to a disk operation. Returns the operation that the disk still has to do, if any.
+    /// Injects the configured bug into a disk operation of the shard.
+    ///
+    /// Returns the operation to submit to the disk, or `None` if the operation is dropped.
     fn disk(&mut self, op: DiskOp) -> Option<DiskOp> {
         let (no, event, is_write) = match &op {
             DiskOp::Write { op, .. } => (*op, DiskEvent::Written { op: *op, result: Ok(()) }, true),

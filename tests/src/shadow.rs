@@ -1,5 +1,5 @@
-//! A record of all batches that the simulated producers sent, and of what they
-//! were told about them. The checkers compare every answer of the node with it.
+//! Records every batch that the simulated producers sent, and each batch's outcome.
+//! The checkers compare the node's responses with this record.
 
 use bytes::{Bytes, BytesMut};
 use highwater_shards::ids::PartitionId;
@@ -23,13 +23,14 @@ pub struct Sent {
     pub bytes: u32,
     /// Hash of the part of the batch that the node must not change.
     pub hash: u64,
-    /// The first incarnation of the node to which the batch was sent. `last_boot` is the last one.
+    /// The node's incarnation number when the batch was first sent.
     pub first_boot: Boot,
+    /// The node's incarnation number when the batch was last sent.
     pub last_boot: Boot,
     /// Whether the node told the producer that the batch is not in the log.
     pub refused: bool,
-    /// The number of the freeze during which the batch was sent, if any. In a freeze, the partition's
-    /// high watermark cannot advance, so consumers must not see the batch before the freeze ends.
+    /// Set if the batch was sent during a freeze: a period in which the partition's high watermark cannot advance. The
+    /// value identifies the freeze. Consumers must not see the batch until that freeze ends.
     pub frozen: Option<u32>,
     /// Base offset of the batch in the log, if it is known.
     pub base: Option<u64>,
@@ -56,8 +57,9 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// Returns the parameters of an auditor's `no`-th batch. It has
-    /// one small record, and a [`Lane`] that no other batch uses.
+    /// Returns the parameters of a one-record batch, which is appended to a partition at the end of a run.
+    ///
+    /// Pass a unique number as `no`. The batch then gets its own [`Lane`], which exempts it from ordering checks.
     pub fn last(partition: PartitionId, no: u64) -> Self {
         let lane = Lane(u64::from(u32::MAX) << 32 | no);
         Self { partition, lane, boot: 1, records: 1, value_len: 8, stamp: None, frozen: None }

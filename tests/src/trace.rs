@@ -112,7 +112,7 @@ impl Trace {
         }
     }
 
-    /// Prints a line that does not count towards the hash.
+    /// Prints a line of commentary, without changing the hash that fingerprints the run.
     pub fn story(&self, now: Instant, line: &str) {
         println!("{:>13.6} ms     {line}", millis(now));
     }

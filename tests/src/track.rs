@@ -9,8 +9,8 @@ use highwater_shards::time::Instant;
 use crate::records::{Stamp, Uid};
 use crate::shadow::{Lane, Shadow, Wanted};
 
-/// Maximum number of open batches of a producer at a partition. A
-/// broker remembers only this many, to recognize repeated ones.
+/// Maximum number of unacknowledged batches per producer and partition. A broker remembers only this many batches
+/// for duplicate detection.
 pub const OPEN_MAX: usize = 5;
 
 #[derive(Debug)]
@@ -20,10 +20,13 @@ pub struct Track {
     /// Number of batches made so far.
     made: usize,
     unacked: VecDeque<Unacked>,
-    /// Whether the partition has acknowledged a batch of this producer. Until then it accepts any sequence number
-    /// as the first, so only one batch may be open: a second one could be accepted although the first one failed.
+    /// Whether the broker has acknowledged any batch of this producer on this partition.
+    ///
+    /// While false, only one batch may be unacknowledged. The broker accepts any sequence number from a new producer,
+    /// so it would not notice a lost first batch.
     known: bool,
-    /// Whether a batch has failed. No new batch is made until all open batches have been sent again, in order.
+    /// Whether a batch has failed and retries are pending. No new batch is created until all unacknowledged batches
+    /// have been resent, in order.
     stalled: bool,
     /// Earliest time at which a failed batch is sent again.
     again_at: Instant,
@@ -75,8 +78,7 @@ impl Track {
         Some((next.uid, next.records.clone()))
     }
 
-    /// Makes the next batch. Returns `None` if too many batches
-    /// are open, or if failed ones have to be sent again first.
+    /// Creates the next batch. Returns `None` if the window of unacknowledged batches is full, or retries are pending.
     pub fn make(
         &mut self,
         (producer, epoch): (u64, u16),

@@ -1,5 +1,6 @@
-//! Hands a batch of inputs to a shard, as one turn of the shard's
-//! loop does. Each simulation drains the outputs in its own way.
+//! Feeds a batch of inputs to a shard, as one iteration (a turn) of the shard's event loop does.
+//!
+//! The caller must then drain the shard's outputs.
 
 use std::collections::VecDeque;
 
@@ -14,13 +15,17 @@ use crate::rng::Rng;
 /// An input that waits for the next turn of the shard's loop.
 pub enum Item<F: Front> {
     Input(Input<F>),
-    /// A disk operation whose duration has passed. The disk applies the operation only when the
-    /// shard is told that it is done. So a shard that relies on the operation earlier is caught.
+    /// The completion of a disk operation whose simulated latency has elapsed.
+    ///
+    /// The operation takes effect only when this completion is delivered. This catches a shard that uses the effect
+    /// without waiting for the completion.
     Disk(OpNo),
 }
 
-/// Hands waiting inputs to the machine: usually all of them, sometimes only the first few. If the machine's
-/// timeout is due, it comes first. `see` is called with each input before the machine handles it.
+/// Delivers inputs from `inbox` to `machine`, the shard's state machine: usually all inputs,
+/// sometimes only the first few.
+///
+/// An expired timeout is delivered before the other inputs. `see` is called with each input just before delivery.
 pub fn take<M: Machine>(
     machine: &mut M,
     disk: &mut SimDisk,

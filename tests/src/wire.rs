@@ -66,7 +66,7 @@ impl Call {
     }
 }
 
-/// The answer to the oldest open call of a connection.
+/// A decoded response. It belongs to the oldest unanswered request on its connection.
 #[derive(Clone, Debug)]
 pub struct Heard {
     /// Correlation id that the client gave the call.
@@ -99,7 +99,8 @@ pub struct Metadata {
     pub partitions: BTreeMap<PartitionId, (ShardId, Assignment)>,
 }
 
-/// A client protocol. It provides the shards' side, a [`Front`], and encodes calls and decodes answers for the clients.
+/// Both sides of a client protocol. The server side is a [`Front`], which runs in each shard.
+/// The client side encodes requests and decodes responses.
 pub trait Wire: 'static {
     type Front: Front;
 
@@ -107,8 +108,9 @@ pub trait Wire: 'static {
 
     fn view(&self, metadata: &Arc<Metadata>) -> <Self::Front as Front>::View;
 
-    /// Returns the control core's reply to a session's request. The reply
-    /// may assign `producer`, an unused producer id, to the client.
+    /// Builds the control core's reply to a request that a shard made on behalf of a client connection.
+    ///
+    /// The caller passes an unused id in `producer`, in case the request asks for a new producer id.
     fn answer(
         &self,
         request: <Self::Front as Front>::Request,

@@ -1,8 +1,8 @@
-//! Runs the foca crate as a member of the simulated network, for comparison.
+//! Runs the foca crate, a third-party SWIM implementation, as a member of the simulated network, for comparison.
 //!
-//! foca is configured as its documentation recommends for a local network, with the probe interval, gossip and
-//! suspicion time of the other arms. It rejoins by itself when it learns that it was declared down. It has no
-//! authentication. It has no clock either, so the driver returns its timers when they are due.
+//! foca uses its recommended LAN configuration. Its probe interval, gossip and suspicion time match those of the other
+//! protocol variants under test. foca rejoins by itself after being declared down, and has no authentication. foca also
+//! has no clock, so this adapter stores foca's timers and fires them when they are due.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -63,12 +63,13 @@ impl rand::TryRng for Entropy {
     }
 }
 
-/// The runtime that foca calls. It collects the outputs of the member.
+/// Collects the outputs of one foca instance: datagrams, timers and membership changes. The foca library delivers these
+/// outputs through its `Runtime` callback trait.
 #[derive(Default)]
 struct Heard {
     now: Instant,
-    /// Whether foca is handling the expiry of this member's own suspicion timer. A death reported meanwhile was
-    /// declared by this member.
+    /// True while the foca library handles an expired suspicion timer. Distinguishes the deaths that this member
+    /// declares from the deaths that it learns of through gossip.
     by_us: bool,
     sent: (u64, u64),
     did: VecDeque<Did>,

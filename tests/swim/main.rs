@@ -1,22 +1,31 @@
-//! Measures the membership protocol in virtual time, against the goals of its design and the
-//! results of the Lifeguard paper.
+//! Measures the SWIM membership protocol in virtual time.
 //!
-//! | goal | command |
-//! |---|---|
-//! | 1 one seed is one run; detection as fast as in the paper | `trace`; `crash --alpha 5 --arm lifeguard` |
-//! | 2 detection of crashes | `crash` |
-//! | 3 false deaths in the paper's grid | `grid`; `grid --still 1`; `grid --arm lifeguard`; `grid --arm swim` |
-//! | 4 members that read late | `starve` |
-//! | 5 datagram loss alone | `quiet` |
-//! | 6 many joins at once | `joins` |
-//! | 7 bytes sent by an idle cluster | `idle` |
-//! | 8 CPU time for a datagram | `cost` |
-//! | 9 network split | `split` |
-//! | 10 scale-down | `leave` |
-//! | 11 restart of all members | `restart` |
-//! | comparison with the paper | `paper --out FOLDER`; a short test of the order of the arms: `paper --short 1` |
-//! | effect of a single extension | `--arm unfair`, `alone` or `deaf` |
-//! | the foca crate | `--arm foca` with `crash`, `grid`, `starve`, `quiet`, `joins`, `idle` or `split` |
+//! A false death is a live member being declared dead. The option `--arm` selects a protocol variant, such as plain
+//! SWIM or Lifeguard, a published set of extensions to SWIM. Each row below tests one design goal.
+//!
+//! | Goal | What is measured | Command |
+//! |---|---|---|
+//! | 1 | the same seed gives the same run | `trace` |
+//! | 1 | crashes are detected as fast as in the Lifeguard paper | `crash --alpha 5 --arm lifeguard` |
+//! | 2 | time to detect crashes | `crash` |
+//! | 3 | false deaths while some sockets block repeatedly | `grid`; `grid --arm lifeguard`; `grid --arm swim` |
+//! | 3 | the same, but the timers of blocked members stop too | `grid --still 1` |
+//! | 4 | false deaths while some members read their datagrams late | `starve` |
+//! | 5 | false deaths from datagram loss alone | `quiet` |
+//! | 6 | time for many members to join at once | `joins` |
+//! | 7 | bytes sent by an idle cluster | `idle` |
+//! | 8 | CPU time per datagram | `cost` |
+//! | 9 | time to merge after a network split | `split` |
+//! | 10 | false deaths during a scale-down | `leave` |
+//! | 11 | membership after a restart of all members | `restart` |
+//!
+//! Other comparisons:
+//! - `paper --out FOLDER` compares the false deaths of each variant with the Lifeguard paper's results.
+//! - `paper --short 1` quickly checks that the variants rank as expected by false deaths.
+//! - `--arm unfair` disables Highwater's fairer penalties for failed probes.
+//! - `--arm alone` disables the extra probes of a suspect by other members.
+//! - `--arm deaf` lets a member suspect others even while it receives no datagrams.
+//! - `--arm foca` measures the foca crate, with `crash`, `grid`, `starve`, `quiet`, `joins`, `idle` or `split`.
 
 #![expect(
     clippy::disallowed_methods,
@@ -73,16 +82,16 @@ struct Args {
     jobs: usize,
     alpha: Option<u32>,
     arm: Extensions,
-    /// Whether the timers of a blocked member stop until it is unblocked.
+    /// Whether an injected socket stall also pauses the member's timers, as in a single-threaded program.
     still: bool,
     loss: Option<u32>,
     members: Option<usize>,
     anomalous: Option<usize>,
     /// Whether to measure the foca crate instead of the production code.
     foca: bool,
-    /// The folder that `paper` writes its results to.
+    /// Output directory for the CSV file and the plot of the `paper` subcommand.
     out: Option<PathBuf>,
-    /// Whether `paper` runs only a few cells of the grid.
+    /// Whether the `paper` subcommand runs only three parameter combinations instead of the full sweep.
     short: bool,
 }
 
@@ -130,7 +139,7 @@ fn parse() -> Result<Args, String> {
 }
 
 impl Args {
-    /// Returns the setup of one run. `seed` is counted from the first seed, which `--first` sets.
+    /// Returns the settings for one run. `seed` is an offset, which is added to the value of `--first`.
     fn setup(&self, seed: u64, members: usize, alpha: u32) -> world::Setup {
         let setup = paper(self.first + seed, members, alpha, self.arm);
         world::Setup { stands_still: self.still, ..setup }
@@ -367,8 +376,9 @@ fn trace(args: &Args) -> Option<()> {
     Some(())
 }
 
-/// Measures how long a member takes to verify a ping, to handle it and to seal the answer. This includes two MACs. The
-/// time for one MAC of the same length is measured separately, and subtracted twice to get the time without MACs.
+/// Measures how long a member takes to authenticate a ping, handle the ping and sign the reply.
+///
+/// That time includes two MAC computations. One MAC is also timed separately, to report the time without MACs.
 fn cost(args: &Args) -> Option<()> {
     let members = args.members.unwrap_or(1000);
     let mut world = world::World::<Ours>::joined(args.setup(args.seeds.unwrap_or(0), members, 3));
@@ -404,8 +414,12 @@ fn cost(args: &Args) -> Option<()> {
     Some(())
 }
 
-/// The cells of `paper --short`: number of blocked members, length of a block and pause in between, both in
-/// milliseconds. With such long blocks of many members, few runs are enough to tell the arms apart.
+/// The parameter combinations that the `paper --short` subcommand runs. Each tuple holds:
+/// - the number of members whose sockets are blocked
+/// - how long the sockets stay blocked, in milliseconds
+/// - how long the sockets work before the next blocking, in milliseconds
+///
+/// These cases are severe, so a few runs are enough to tell the protocol variants apart.
 const SHORT: [(usize, u64, u64); 3] = [(16, 8192, 64), (24, 2048, 16), (32, 32768, 1024)];
 
 fn paper_table(args: &Args) -> ExitCode {

@@ -1,9 +1,11 @@
-//! Compares our false positives with the table in the Lifeguard paper. Every arm, which is a variant of the protocol,
-//! goes through the same grid of interval runs. The results are written as text, as CSV and as a plot.
+//! Compares our false-positive counts with those in the Lifeguard paper (Dadgar, Phillips, Currey 2018).
 //!
-//! The paper (Dadgar, Phillips, Currey 2018, alpha 5, beta 6) gives its figures in percent of those of plain SWIM in
-//! the same runs. The number of false positives that remain depends on how fast a member reads its waiting input after
-//! an anomaly, which the paper does not tell. So only the order of the arms is checked, see [`order`].
+//! Each protocol variant, or "arm", runs the same parameter sweep, in which some members' sockets stall repeatedly.
+//! The results are written as text, as CSV and as a plot. The paper's figures are percentages of plain SWIM's result,
+//! with the suspicion timeout parameters alpha = 5 and beta = 6.
+//!
+//! Only the ranking of the variants is checked; see [`order`]. Exact counts depend on how fast a member catches up
+//! after a stall, and the paper does not state that speed.
 
 use std::fmt::Write;
 
@@ -13,16 +15,20 @@ use crate::runs::IntervalRun;
 
 pub struct Arm {
     pub name: &'static str,
-    /// The extensions of SWIM that this arm uses, or `None` for the foca crate.
+    /// The SWIM extensions that this protocol variant enables. `None` selects the third-party foca crate as a baseline,
+    /// instead of our implementation.
     pub extensions: Option<Extensions>,
     /// Whether the timers of a blocked member stop until it is unblocked.
     pub stands_still: bool,
-    /// The paper's results in percent of SWIM's: false positives at all members, false positives at healthy
-    /// members, messages, and bytes.
+    /// The results that the Lifeguard paper gives for this variant, each as a percentage of plain SWIM's result:
+    /// - false positives reported by any member
+    /// - false positives reported by healthy members
+    /// - messages sent
+    /// - bytes sent
     paper: Option<[f64; 4]>,
 }
 
-/// Returns the arms of the paper in the paper's order, then the arms that the paper does not have.
+/// Returns the protocol variants to compare. The variants from the Lifeguard paper come first, in the paper's order.
 pub fn arms() -> [Arm; 10] {
     let swim = Extensions::SWIM;
     let arm =
@@ -46,7 +52,7 @@ pub fn arms() -> [Arm; 10] {
     ]
 }
 
-/// The results of one arm, added up over all its runs.
+/// The results of one protocol variant, summed over all its runs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sums {
     pub runs: u64,
@@ -81,8 +87,10 @@ impl Sums {
     }
 }
 
-/// Formats the results as a table. Each row has an arm, its sums, the sums in percent of SWIM's,
-/// and the paper's percentages.
+/// Formats the results as a text table, with one row per protocol variant.
+///
+/// A row shows the false-positive counts, then false positives and traffic as percentages of plain SWIM's results. The
+/// percentages from the Lifeguard paper follow in parentheses.
 pub fn text(rows: &[(Arm, Sums)]) -> String {
     let swim = rows[0].1;
     let mut out = String::new();
@@ -154,8 +162,9 @@ const ROW: f64 = 44.0;
 const LEFT: f64 = 120.0;
 const DECADE: f64 = 90.0;
 
-/// Draws the false positives of each arm as bars, in percent of SWIM's and on a logarithmic axis. Our bar is
-/// above the bar of the paper.
+/// Draws an SVG bar chart of each protocol variant's false positives, as a percentage of plain SWIM's count.
+///
+/// The axis is logarithmic. Measured values are blue, and the values from the Lifeguard paper are grey.
 pub fn svg(rows: &[(Arm, Sums)]) -> String {
     let swim = rows[0].1;
     // The axis goes from `LEAST_PERCENT` to a thousand percent.
@@ -203,11 +212,17 @@ pub fn svg(rows: &[(Arm, Sums)]) -> String {
     out
 }
 
-/// Checks that each of these arms has fewer false deaths than the one before it: SWIM, LHA-Probe, LHA-Suspicion,
-/// Lifeguard, Highwater. This order must hold no matter how fast members read their waiting input.
+/// Checks that the protocol variants rank as expected by false deaths (live members declared dead).
+///
+/// The expected ranking, from most to fewest false deaths, is:
+/// - plain SWIM
+/// - LHA-Probe (Lifeguard's "local health aware" probing alone)
+/// - LHA-Suspicion (Lifeguard's dynamic suspicion timeout alone)
+/// - full Lifeguard
+/// - Highwater
 ///
 /// # Errors
-/// Names the arm that breaks the order.
+/// Names the variant that breaks the ranking. Also fails if plain SWIM has no false deaths.
 pub fn order(rows: &[(Arm, Sums)]) -> Result<(), String> {
     let deaths = |name: &str| {
         let row = rows.iter().find(|(arm, _)| arm.name == name);

@@ -1,4 +1,4 @@
-//! Defines what a member of the simulated network does, and implements it with the production code.
+//! The `Peer` trait for a simulated cluster member, and its implementation for Highwater's SWIM code.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use highwater_sim::rng::Rng;
 
 use crate::world::{Said, Setup, addr};
 
-/// An output of a member: a request to its driver, or a report about another member.
+/// An output of a simulated cluster member: a datagram to send, or a membership event.
 pub enum Did {
     Send {
         to: SocketAddr,
@@ -34,8 +34,7 @@ pub trait Peer: Sized {
 
     fn timeout(&mut self, now: Instant);
 
-    /// Returns the next output of the member. Must be called until it returns `None` after every other
-    /// call that changes the member.
+    /// Returns the member's next output. After any call that changes the member, call `poll` until it returns `None`.
     fn poll(&mut self) -> Option<Did>;
 
     fn poll_timeout(&self) -> Option<Instant>;
@@ -52,8 +51,9 @@ pub trait Peer: Sized {
     fn sent(&self) -> (u64, u64);
 }
 
-/// Name of the cluster that all members belong to. The secret of its key 1 is [`SECRET`].
+/// Name of the cluster that all members belong to.
 pub const CLUSTER: &str = "experiment";
+/// The shared secret with which all members authenticate their datagrams.
 pub const SECRET: [u8; 32] = [7; 32];
 
 pub struct Ours {

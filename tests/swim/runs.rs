@@ -1,5 +1,5 @@
-//! The kinds of runs: crash, interval, starve, quiet, joins, idle, split, scale-down and restart. Each run
-//! is a function of its seed.
+//! The scenarios of the SWIM simulation, such as crashes, stalled sockets, packet loss and network splits.
+//! Each scenario is deterministic for a given seed.
 
 use std::time::Duration;
 
@@ -10,27 +10,27 @@ use highwater_sim::rng::Rng;
 use crate::peer::Peer;
 use crate::world::{Said, Setup, World};
 
-/// Number of members in the paper's runs.
+/// Cluster size in the experiments of the Lifeguard paper, which extends SWIM.
 pub const PAPER_MEMBERS: usize = 128;
-/// Numbers of members that have an anomaly at the same time. An anomaly is a crash or a blocked socket.
+/// Numbers of "anomalous" members to test with. These members all crash, or all stall, at the same time.
 pub const ANOMALOUS: [usize; 9] = [1, 4, 8, 12, 16, 20, 24, 28, 32];
-/// How long members stay blocked in the interval runs.
+/// Durations of an injected socket stall, in milliseconds.
 pub const LENGTHS_MS: [u64; 5] = [128, 512, 2048, 8192, 32768];
-/// How long members run between two blocks in the interval runs.
+/// Gaps between consecutive socket stalls, in milliseconds.
 pub const PAUSES_MS: [u64; 8] = [1, 4, 16, 64, 256, 1024, 4096, 16384];
 
 pub fn paper(seed: u64, members: usize, alpha: u32, extensions: Extensions) -> Setup {
     Setup { seed, members, alpha, extensions, loss_permille: 0, paper_times: true, stands_still: false }
 }
 
-/// How the crashes of members were detected.
+/// The results of one crash experiment: the detection times, and the number of false positives.
 #[derive(Clone, Debug, Default)]
 pub struct Detection {
-    /// For each crashed member, the time until the first other member considered it dead. `full`
-    /// has the time until all did.
+    /// For each crashed member, the time from the crash until the first survivor considered the member dead.
     pub first: Vec<Duration>,
+    /// For each crashed member that all survivors detected, the time from the crash until the last detection.
     pub full: Vec<Duration>,
-    /// Number of times that a member considered a live one dead.
+    /// Number of times that a live member was wrongly declared dead.
     pub false_deaths: usize,
     pub trace: u64,
 }
@@ -70,11 +70,11 @@ pub fn crash<P: Peer>(setup: Setup, crashed: usize) -> Detection {
 /// How often healthy members were considered dead in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct False {
-    /// How often a member declared a healthy one dead because its own suspicion timer had expired.
+    /// Number of false death reports caused by the reporter's own suspicion timeout, rather than by gossip.
     pub at_origin: usize,
-    /// How often any member considered a healthy one dead.
+    /// Number of times that a healthy member was wrongly reported as dead, summed over all reporting members.
     pub any: usize,
-    /// How many of the false deaths counted in `any` were reported by a healthy member.
+    /// Number of times that a healthy member was wrongly reported as dead by another healthy member.
     pub at_healthy: usize,
 }
 
@@ -99,8 +99,10 @@ pub struct IntervalRun {
     pub bytes: u64,
 }
 
-/// Blocks the same `anomalous` members together for `length` and lets them run for `pause`, again and again
-/// for at least two minutes.
+/// Runs an experiment in which the sockets of a fixed set of members block repeatedly, for at least two minutes.
+/// - `anomalous`: the number of members whose sockets block, all at the same time
+/// - `length`: how long the sockets stay blocked
+/// - `pause`: how long the sockets work before they block again
 pub fn interval<P: Peer>(setup: Setup, anomalous: usize, length: Duration, pause: Duration) -> IntervalRun {
     let mut world = World::<P>::joined(setup);
     let blocked = 1..=anomalous;
@@ -123,16 +125,16 @@ pub fn interval<P: Peer>(setup: Setup, anomalous: usize, length: Duration, pause
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StarveRun {
-    /// Number of starved members that were declared dead although they were alive. `healthy` is this number for the
-    /// members that were not starved.
+    /// Number of starved members (members that read their datagrams late) that were wrongly declared dead.
     pub starved: usize,
+    /// Number of healthy members that were wrongly declared dead. Healthy members have no injected receive delay.
     pub healthy: usize,
     /// Number of times that any member considered a live one dead.
     pub transitions: usize,
     pub detection: Option<Duration>,
 }
 
-/// Lets five members read their datagrams late, and crashes another member after a minute.
+/// Delays all datagrams to five members by 0.5 to 2.5 seconds. After a minute, crashes a sixth member.
 pub fn starve<P: Peer>(setup: Setup) -> StarveRun {
     let loss = setup.loss_permille;
     let mut world = World::<P>::joined(Setup { loss_permille: 0, ..setup });
@@ -161,7 +163,7 @@ pub fn starve<P: Peer>(setup: Setup) -> StarveRun {
     run
 }
 
-/// Runs a minute in which datagrams are lost and nothing else happens. Returns the number of false deaths.
+/// Simulates one minute with packet loss as the only fault. Returns how often a live member was declared dead.
 pub fn quiet<P: Peer>(setup: Setup) -> usize {
     let loss = setup.loss_permille;
     let mut world = World::<P>::joined(Setup { loss_permille: 0, ..setup });
@@ -211,8 +213,9 @@ pub fn idle<P: Peer>(setup: Setup) -> (f64, f64) {
     ((after.0 - before.0) as f64 / each, (after.1 - before.1) as f64 / each)
 }
 
-/// Splits the members into halves for ten minutes. Returns how long it took after the split until all members knew each
-/// other again, or `None` if that took longer than two minutes.
+/// Partitions the network into two halves for ten minutes, then heals the partition.
+///
+/// Returns the time from the healing until all members see each other as alive, or `None` after a two-minute timeout.
 pub fn split<P: Peer>(setup: Setup) -> Option<Duration> {
     let half = setup.members / 2;
     let mut world = World::<P>::joined(setup);
@@ -242,8 +245,9 @@ pub fn scale_down<P: Peer>(setup: Setup) -> (usize, bool) {
     (deaths, world.all_know_all() && world.up().count() == 3)
 }
 
-/// Restarts all members within a second. Half a minute later, returns how many live members are
-/// considered dead, summed over all members, and how many members do not know all others.
+/// Restarts all members within one second, then waits 30 seconds. Returns two counts:
+/// - "dead" entries left in all membership lists combined
+/// - members that do not see the whole cluster as alive
 pub fn restart_all<P: Peer>(setup: Setup) -> (usize, usize) {
     let mut draw = Rng::new(setup.seed, "swim restart", 0);
     let mut world = World::<P>::joined(setup);

@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::peer::{Did, Peer};
 
-/// Time that a member takes for each waiting datagram after its socket was blocked.
+/// Time to process one queued datagram after a socket stall ends.
 const DRAIN: Duration = Duration::from_micros(20);
 
 /// The settings of a run, which are the same for all members.
@@ -28,8 +28,8 @@ pub struct Setup {
     pub loss_permille: u32,
     /// Whether the probe interval is one second, as in the Lifeguard paper, instead of the default.
     pub paper_times: bool,
-    /// Whether the timers of a blocked member stop until it is unblocked, as in a program with one thread. Otherwise
-    /// they go on, as in the Lifeguard paper.
+    /// Whether an injected socket stall also pauses the cluster member's timers, as in a single-threaded program.
+    /// In the Lifeguard paper, the timers keep running.
     pub stands_still: bool,
 }
 
@@ -45,7 +45,7 @@ pub struct World<P> {
     /// Hash of everything that was delivered and reported, in order.
     pub trace: u64,
     pub reports: Vec<Report>,
-    /// Number of seed members, whose addresses a member gets when it joins. They are the first members.
+    /// Number of seed members, which are the contact points for joining. The seeds have the indexes `0..seeds`.
     seeds: usize,
 }
 
@@ -166,7 +166,7 @@ impl<P: Peer> World<P> {
         self.nodes[node].life += 1;
     }
 
-    /// Starts a new incarnation of a member, which knows nobody.
+    /// Restarts a member with an empty membership list, and makes it rejoin the cluster.
     pub fn restart(&mut self, node: usize) {
         let life = self.nodes[node].life + 1;
         self.nodes[node] = self.node(node, life);
@@ -186,7 +186,7 @@ impl<P: Peer> World<P> {
         self.setup.loss_permille = permille;
     }
 
-    /// Blocks a member's sends and receives for `time`. Whether its timers go on depends on [`Setup::stands_still`].
+    /// Blocks a member's sends and receives for `time`. Its timers pause too if [`Setup::stands_still`] is set.
     pub fn block(&mut self, node: usize, time: Duration) {
         let until = self.now + time;
         self.nodes[node].blocked = Some(until);
@@ -346,7 +346,7 @@ impl<P: Peer> World<P> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].up)
     }
 
-    /// Returns whether every running member considers as many members alive as are running.
+    /// Returns whether membership has converged: each running member counts the correct number of live members.
     pub fn all_know_all(&self) -> bool {
         let up = self.up().count();
         self.up().all(|node| self.nodes[node].member.live_count() == up)

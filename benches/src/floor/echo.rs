@@ -1,5 +1,6 @@
-//! Measures a tokio current_thread echo server, in a process of its own, with the same client that measures brokers.
-//! The result is what a socket server pays per message when it does nothing else.
+//! Benchmarks a bare tokio `current_thread` echo server, as a baseline for a broker's cost per message.
+//!
+//! The server runs in its own process. The client is the same as for brokers.
 
 use std::io;
 use std::net::SocketAddr;

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use crate::units::nanos;
 
-/// One result of a floor measurement.
+/// One result row of a baseline benchmark, which measures the disk or the loopback network without a broker.
 #[derive(Clone, Debug, Serialize)]
 pub struct FloorRow {
     pub name: String,
@@ -85,8 +85,8 @@ pub fn print(rows: &[FloorRow], unit: &str, is_json: bool) -> Result<()> {
     Ok(())
 }
 
-/// The server process of a measurement. It is this program again, listening on a loopback port whose address it prints
-/// first. It is killed when this value is dropped, if it has not ended before.
+/// A child process that acts as the server in a network benchmark. The child runs this same executable, listens on a
+/// loopback port, and prints its address as its first line of output. Dropping this value kills the child.
 pub struct Peer {
     child: Child,
     pub address: SocketAddr,

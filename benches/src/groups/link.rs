@@ -125,7 +125,7 @@ impl Link {
         self.flush()
     }
 
-    /// Writes what the socket takes now.
+    /// Writes as many buffered bytes as the socket accepts without blocking.
     pub fn flush(&mut self) -> io::Result<()> {
         match &mut self.stream {
             Some(stream) => self.outbox.write_to(stream).map(|_| ()),

@@ -1,7 +1,6 @@
-//! One member of a consumer group: which request it has to send next, and what follows from each answer.
+//! The state machine of one consumer group member. This module does no I/O and reads no clock.
 //!
-//! Pure: it reads no clock and opens no connection. It behaves as Kafka's consumers do with the classic protocol, except
-//! that it fetches neither records nor committed offsets.
+//! The member follows Kafka's classic group protocol, but fetches neither records nor committed offsets.
 
 use bytes::{BufMut, Bytes};
 use highwater::groups::subscription::{Assignment, Subscription, encode_assignment};
@@ -21,11 +20,11 @@ pub const REBALANCE_TIMEOUT_MS: i32 = 60_000;
 /// Pause after an error or a lost connection, as in Kafka's clients.
 const PAUSE_NS: u64 = 100_000_000;
 
-/// What an answer means for the request that it belongs to.
+/// The result of a group member's request, according to the broker's response.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
     Done,
-    /// Where the coordinator of the member's group is.
+    /// A successful FindCoordinator answer, with the address of the group's coordinator.
     Coordinator {
         host: String,
         port: i32,
@@ -37,9 +36,10 @@ pub enum Outcome {
 /// How far the member is in joining its group.
 #[derive(Debug)]
 enum Phase {
-    /// It has to send JoinGroup.
+    /// The member has not joined the group. The next step is JoinGroup.
     Outside,
-    /// It has to send SyncGroup, with the assignments of all members if it leads the group.
+    /// JoinGroup has succeeded, and the next step is SyncGroup. For the group leader, the list holds the assignments of
+    /// all members. For other members, the list is empty.
     Joined(Vec<SyncGroupRequestAssignment>),
     Stable,
     Left,
@@ -68,9 +68,9 @@ pub struct Member {
     pub commit: Option<Ticket>,
     /// When the last commit was answered.
     pub free_since_ns: u64,
-    /// The OffsetCommit for the assigned partition. Each one that is sent commits the next offset.
+    /// The reusable OffsetCommit request for the member's partition. Its offset is incremented before each send.
     commit_request: OffsetCommitRequest,
-    /// The time for which the worker has set a timer.
+    /// Expiry time of this member's pending timer, in nanoseconds since the run's start.
     timer_ns: Option<u64>,
     /// How often the member was told to join again.
     pub rejoins: u64,
@@ -122,8 +122,9 @@ impl Member {
         self.is_stable() && self.link.is_some() && !self.is_committing && now_ns >= self.resume_ns
     }
 
-    /// Returns the time for which the worker must set a new timer. Returns `None` if the member needs no timer, or if
-    /// its current timer expires early enough.
+    /// Returns when the caller must wake the member for a heartbeat or a retry, in nanoseconds since the run's start.
+    ///
+    /// Returns `None` if no wake-up is needed, or if a timer is already set for that time or earlier.
     pub fn next_timer(&mut self, now_ns: u64) -> Option<u64> {
         let wake_ns = match self.phase {
             _ if now_ns < self.resume_ns => self.resume_ns,
@@ -146,7 +147,7 @@ impl Member {
         is_current
     }
 
-    /// Encodes a request, which counts as sent from now on.
+    /// Encodes the member's next request of type `api`, and marks the request as in flight.
     pub fn encode(&mut self, api: ApiKey, correlation: i32, setup: &Setup) -> Bytes {
         if api == ApiKey::OffsetCommit {
             self.is_committing = true;

@@ -1,7 +1,9 @@
-//! Measures consumer groups with the classic protocol: commits of offsets by many members, what idle members cost, and
-//! how long members are without a coordinator when theirs dies.
+//! Benchmarks consumer groups that use Kafka's classic group protocol. The benchmark can measure:
+//! - the rate and latency of offset commits from many members;
+//! - the cost of idle members, which only send heartbeats;
+//! - the time that members need to recover after their coordinator fails.
 //!
-//! All members join before the load begins, and leave their groups after it. Joining is not measured.
+//! All members join before the load begins, and leave their groups after the load ends. Joining is not measured.
 
 mod link;
 mod member;
@@ -35,9 +37,10 @@ use crate::report::{Files, note};
 use crate::units::grouped;
 
 const CLIENT_ID: &str = "highwater-bench";
-/// Number of connections that idle members share if each member is alone in its group. Members of the same group cannot
-/// share a connection: a broker answers a connection's requests in order, and holds back a JoinGroup answer until all
-/// members have joined.
+/// Approximate limit on the connections to one broker when idle single-member groups share connections.
+///
+/// Other benchmarks use one connection per member. Two members of one group would block each other on a shared
+/// connection: responses come in order, and JoinGroup waits for all members.
 const SHARED_CONNECTIONS: usize = 2000;
 const MEMBERS_MAX: usize = 100_000;
 /// Longest heartbeat interval allowed. Several heartbeats must fit into the session timeout of 45 s.
@@ -90,7 +93,7 @@ struct Setup {
     heartbeat_ns: u64,
     /// Number of members of all workers together.
     members: usize,
-    /// Commits per second of all members together.
+    /// Target rate of offset commits per second, summed over all members.
     rate: Option<f64>,
     is_idle: bool,
     is_failover: bool,
@@ -106,11 +109,12 @@ impl Setup {
 /// Lets all workers begin the load together, after all members have joined.
 struct Start {
     clock: RunClock,
-    /// For each worker, the number of its members that have joined.
+    /// Number of group members that have completed JoinGroup and SyncGroup, per worker thread.
     stable: Vec<AtomicUsize>,
     /// The last error that a member was answered with.
     last_error: AtomicI16,
-    /// The start time of the load in ns, and the workers' settings. Set once all members have joined.
+    /// The time in ns at which the workers start the benchmark, and their settings. Empty until all members have
+    /// joined.
     plan: OnceLock<(u64, Plan)>,
     abort: Arc<AtomicBool>,
 }

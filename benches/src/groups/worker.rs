@@ -1,4 +1,5 @@
-//! A client thread that serves a part of the members: it keeps them in their groups, and sends their commits.
+//! A benchmark thread that simulates a subset of the consumer group members. The thread keeps these members in their
+//! groups and sends their offset commits.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -27,10 +28,10 @@ use crate::report::groups::Outage;
 
 /// How often the worker looks for overdue answers.
 const HOUSEKEEPING_NS: u64 = 50_000_000;
-/// How long the worker waits at the end until all its members have left their groups.
+/// Timeout for the LeaveGroup answers when a worker shuts down, in nanoseconds.
 const LEAVE_NS: u64 = 2 * SECOND;
 const EVENTS_MAX: usize = 256;
-/// Takes the place of the lane number in the `routes` key of a connection that is used for FindCoordinator.
+/// The connection number reserved for FindCoordinator requests. A broker's other connections are numbered from 0.
 const LOOKUP: usize = usize::MAX;
 
 /// A worker's state while it generates load, after all members have joined.
@@ -40,7 +41,8 @@ struct Load {
     recorder: Recorder,
 }
 
-/// The rejoins and coordinator outages of one worker's members during the load.
+/// The disruptions that one worker's group members saw during the load: a count of rejoins, and a list of coordinator
+/// outages.
 #[derive(Debug, Default)]
 pub struct Fates {
     pub rejoins: u64,
@@ -54,7 +56,8 @@ pub struct Worker {
     clock: RunClock,
     members: Vec<Member>,
     links: Vec<Link>,
-    /// Maps `(broker address, lane)` to an index into `links`. A member's lane is its index modulo `lanes`.
+    /// Finds a connection's index in `links` by `(broker address, connection number)`. Group members are spread
+    /// round-robin over the connection numbers.
     routes: BTreeMap<(SocketAddr, usize), usize>,
     /// Maximum number of coordinator connections that this worker opens to one broker.
     lanes: usize,
@@ -149,8 +152,10 @@ impl Worker {
         now >= end_ns && load.source.owed() == 0 && self.members.iter().all(is_settled)
     }
 
-    /// Returns the due time of the member's unanswered commit, if any. In an idle run, returns the due time of its next
-    /// or unanswered heartbeat instead, if that time is before `end_ns`.
+    /// Returns the scheduled send time of the member's next request to complete, if any:
+    /// - In a commit benchmark, this is the unanswered commit.
+    /// - In a heartbeat benchmark, this is the next heartbeat, sent or not. Heartbeats scheduled at or after the cutoff
+    ///   `end_ns` are ignored.
     fn open_since(&self, member: &Member, end_ns: u64) -> Option<u64> {
         if self.setup.is_idle {
             Some(member.heartbeat_due_ns).filter(|due| *due < end_ns)
@@ -159,7 +164,8 @@ impl Worker {
         }
     }
 
-    /// Counts what was not answered, and reports the end to the collector.
+    /// Ends the load phase. Records all outstanding requests as unanswered, and sends `result` to the thread that
+    /// collects the statistics.
     fn end_load(&mut self, result: Result<(), WireError>) {
         let Load { plan, mut source, mut recorder } = self.load.take().expect("the load is under way");
         let now = self.clock.now();
@@ -198,7 +204,8 @@ impl Worker {
         now
     }
 
-    /// Serves all members that are due, then waits for events and handles them.
+    /// Runs one iteration of the event loop: sends the requests that are due, then waits for socket events and handles
+    /// them.
     fn turn(&mut self) -> Result<(), WireError> {
         let now = self.now();
         while let Some(index) = self.load.as_mut().and_then(|load| load.source.release(now)) {
@@ -379,7 +386,7 @@ impl Worker {
         }
     }
 
-    /// Handles a broken connection: its members look for their coordinator again.
+    /// Handles a broken connection. The group members that used the connection look up their coordinator again.
     fn lose(&mut self, link: usize, now: u64) -> Result<(), WireError> {
         let address = self.links[link].address;
         if self.routes.get(&(address, LOOKUP)) == Some(&link) {

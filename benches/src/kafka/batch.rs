@@ -82,7 +82,8 @@ pub fn build(spec: &BatchSpec) -> Batch {
     Batch { bytes, first_value_at }
 }
 
-/// Returns the checksum of `changed` followed by a tail. Uses the tail's checksum instead of reading its bytes again.
+/// Returns the CRC-32C of a buffer that consists of the modified prefix `changed` and an unmodified suffix. The suffix
+/// is not read: `tail_crc` is its known CRC, and `tail_bytes` is its length.
 pub fn crc_of_changed(changed: &[u8], tail_crc: u32, tail_bytes: usize) -> u32 {
     let head = u64::from(crc32_iscsi(changed));
     checksum_combine(CrcAlgorithm::Crc32Iscsi, head, u64::from(tail_crc), tail_bytes as u64) as u32
@@ -122,13 +123,13 @@ pub struct Seen {
     pub records: u64,
     /// Bytes of the whole batch.
     pub bytes: usize,
-    /// Run id and due time, read from the first value. `None` if the value is too short for a stamp
-    /// or the batch is compressed.
+    /// The benchmark run's id and the batch's scheduled send time, which the producer wrote into the first record's
+    /// value. `None` if that value is too short or the batch is compressed.
     pub stamp: Option<(u64, u64)>,
 }
 
-/// Returns the complete batches at the start of `records`. Brokers may truncate the last batch of an
-/// answer, which is left out.
+/// Iterates over the complete batches at the start of `records`. A broker may truncate the last batch of a Fetch
+/// answer. Such a partial batch is skipped.
 pub fn walk(records: &[u8]) -> impl Iterator<Item = Seen> + '_ {
     let mut rest = records;
     std::iter::from_fn(move || {

@@ -1,7 +1,7 @@
-//! Control calls on blocking connections: versions, topics, leaders, producer ids, offsets.
+//! A blocking Kafka client for setup and lookups: API versions, topics, leaders, producer ids and offsets.
 //!
-//! None of these calls is on the measured path. The answers come from the server under test, so their size is limited,
-//! and every call has a time limit.
+//! These requests are not measured. The server under test may misbehave, so the client enforces a timeout and a maximum
+//! answer size.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -26,14 +26,14 @@ use crate::socket::Socket;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time limit for lookups in the middle of a run, which block the client thread.
+/// Timeout for looking up a partition's leader during a run. The lookup blocks the thread that generates the load.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 const TOPIC_READY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// Versions of Metadata that this client uses. Like the versions of the other control calls, they precede the
-/// flexible encoding and topic ids.
+/// Lowest and highest version of the Metadata API that this client uses. This range and the ranges below exclude
+/// versions with flexible encoding or topic ids.
 const METADATA: (i16, i16) = (1, 8);
 const CREATE_TOPICS: (i16, i16) = (2, 4);
 const INIT_PRODUCER_ID: (i16, i16) = (0, 1);

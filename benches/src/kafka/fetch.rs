@@ -24,7 +24,8 @@ pub struct FetchSpec {
     /// Limit for the whole answer, in bytes.
     pub max_bytes: i32,
     pub partition_max_bytes: i32,
-    /// Id of the run in end-to-end runs, where only records with this id count.
+    /// The id of this benchmark run, if the run measures end-to-end latency. Only batches that carry this id then count
+    /// towards throughput and latency. With `None`, all batches count towards throughput.
     pub stamp_run_id: Option<u64>,
 }
 

@@ -1,5 +1,5 @@
-//! The Kafka protocol of the client. Control calls use the generated codec. Produce and Fetch have an encoding of their
-//! own, because they are the measured load.
+//! The benchmark client's implementation of the Kafka protocol. Setup and lookup requests use the `kafka_protocol`
+//! crate. Produce and Fetch have dedicated encoders and decoders, because these requests are the measured load.
 
 pub mod batch;
 pub mod client;

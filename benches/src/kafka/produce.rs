@@ -1,8 +1,9 @@
-//! Encodes Produce requests. The request for each partition is encoded only once. After that, only its correlation id,
-//! base sequence number, due-time stamp and checksum are changed, in place.
+//! Encodes Produce requests of versions 3 to 8, which have the same layout.
 //!
-//! A request is split into a small *head*, which holds everything that changes, and a *tail*, which never changes and
-//! is shared by all requests. Versions 3 to 8 have the same request layout.
+//! Each request has two parts:
+//! - The small *head* is encoded once per partition. Each send patches the correlation id, base sequence number,
+//!   scheduled send time and checksum in place.
+//! - The *tail* holds the remaining record bytes, which are the same for all requests and partitions.
 
 use std::io;
 use std::net::SocketAddr;
@@ -30,7 +31,8 @@ pub struct ProduceSpec {
     pub acks: i16,
     pub timeout_ms: i32,
     pub batch: BatchSpec,
-    /// Id of the run, which is written into every batch together with its due time. Set only in end-to-end runs.
+    /// The id of this benchmark run, if the run measures end-to-end latency. Each batch then carries this id and the
+    /// batch's scheduled send time.
     pub stamp_run_id: Option<u64>,
 }
 
@@ -60,7 +62,8 @@ impl Payload {
     }
 }
 
-/// The head of the request for one partition. The tail is in [`Payload`].
+/// The first part of an encoded Produce request to one partition, up to and including the batch fields that vary
+/// between requests. The remaining bytes never change, and are shared through [`Payload`].
 struct Frame {
     partition: i32,
     head: Vec<u8>,

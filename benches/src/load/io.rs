@@ -10,7 +10,8 @@ const COPY_BYTES_MAX: usize = 16 << 10;
 /// The largest answer that this client takes.
 pub const INBOX_BYTES_MAX: usize = 256 << 20;
 
-/// The bytes that wait to be written: copies of small requests, then at most one large body, which is shared.
+/// A connection's write buffer. Small requests are copied into the buffer. At most one large request body may follow
+/// them, and is held by reference instead of being copied.
 #[derive(Default)]
 pub struct Outbox {
     bytes: Vec<u8>,
@@ -80,7 +81,7 @@ impl Outbox {
 /// The result of one read from a socket.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ReadState {
-    /// Bytes were read, and the socket is empty now, because the read did not fill the buffer.
+    /// The read returned some bytes but did not fill the buffer, which shows that the socket is now empty.
     Drained,
     /// Bytes were read, and there may be more.
     More,
@@ -159,7 +160,7 @@ impl Inbox {
 mod tests {
     use super::*;
 
-    /// A socket that would block at every other write, and otherwise takes at most `step` bytes.
+    /// A mock socket whose writes alternate between failing with `WouldBlock` and accepting at most `step` bytes.
     struct Sluggish {
         taken: Vec<u8>,
         step: usize,

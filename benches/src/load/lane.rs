@@ -21,7 +21,8 @@ pub const READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Decides when a connection may send its next new request.
 pub trait Supply {
-    /// Returns the due time of the connection's next request, or `None` if none may be sent at `now_ns`.
+    /// Claims the next request for the connection with index `lane`. Returns the request's scheduled send time, which
+    /// is at most `now_ns`. Returns `None` if no request is ready to send.
     fn next_due(&mut self, lane: usize, now_ns: u64) -> Option<u64>;
 }
 
@@ -41,7 +42,7 @@ pub struct Lane<W> {
     resume_ns: u64,
     /// When the connection was lost, or `None` while it is open.
     down_since_ns: Option<u64>,
-    /// When an answer last made room for another request in flight.
+    /// The time at which a request last completed and freed an in-flight slot, in nanoseconds since the run's start.
     free_since_ns: u64,
     next_serial: u64,
     arrivals: Vec<Arrival>,
@@ -105,8 +106,10 @@ impl<W: Wire> Lane<W> {
         (self.stream.is_none() || !self.retries.is_empty()).then_some(self.resume_ns)
     }
 
-    /// Sends all requests that may be sent now. Returns true only with acks=0, once the kernel has taken all their
-    /// bytes. The caller then calls [`Lane::complete_unanswered`], and may immediately send more.
+    /// Sends as many requests as the schedule and the in-flight limit allow.
+    ///
+    /// Returns true only with acks=0, once all queued requests are written to the socket. No responses will come, so
+    /// the caller must call [`Lane::complete_unanswered`]. The caller may then send more.
     pub fn send(&mut self, now_ns: u64, supply: &mut impl Supply, recorder: &mut Recorder) -> bool {
         loop {
             let Some(stream) = self.stream.as_mut() else { return false };

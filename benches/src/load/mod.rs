@@ -14,7 +14,7 @@ use std::time::Instant;
 
 pub use io::Outbox;
 
-/// One second in nanoseconds, the unit of all times in the load engine.
+/// Number of nanoseconds in a second. The load engine measures all times in nanoseconds.
 pub const SECOND: u64 = 1_000_000_000;
 
 /// A clock that counts nanoseconds from the run's start. All threads of the process use copies of the same clock.
@@ -31,7 +31,7 @@ impl RunClock {
     }
 }
 
-/// A request, from its due time until its answer. Retries keep the due time.
+/// Tracks one request until its answer arrives. A retry reuses the ticket, so the latency includes all attempts.
 #[derive(Clone, Debug)]
 pub struct Ticket {
     /// Serial number of the request on its connection. Requests
@@ -40,7 +40,7 @@ pub struct Ticket {
     /// When the request was due by the schedule (open loop), or when it was first sent (closed loop).
     /// Latency counts from this time.
     pub due_ns: u64,
-    /// When the request was first sent: `due_ns <= first_sent_ns`.
+    /// The time at which the request was first sent. This is never earlier than the scheduled send time, `due_ns`.
     pub first_sent_ns: u64,
     pub attempts: u32,
     /// Id that the answer repeats, set by [`Wire::encode`].
@@ -75,19 +75,20 @@ pub enum Answer {
 pub struct Reply {
     /// Length of the answer in bytes, including its length prefix.
     pub consumed: usize,
-    /// Number of records that the answer contains or acknowledges. It can be above 0 even when `answer` asks for a
-    /// retry, because only some of the partitions may have failed.
+    /// Number of records fetched or acknowledged. If some partitions succeeded, this can be above 0 even though the
+    /// request must be retried.
     pub records: u64,
     pub bytes: u64,
     pub answer: Answer,
 }
 
-/// A record batch that a consumer received, with the due time that the producer wrote into it.
+/// A record batch that a consumer received. `due_ns` is the batch's scheduled send time, which the producer wrote into
+/// the batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arrival {
     pub due_ns: u64,
     pub records: u64,
-    /// Whether another run wrote the batch, so that its due time means nothing.
+    /// Whether the batch was written by something other than this benchmark run. If so, `due_ns` is meaningless.
     pub is_foreign: bool,
 }
 
@@ -107,7 +108,9 @@ pub enum WireError {
 
 /// The protocol of one connection: encodes requests and decodes answers. Answers come in the order of the requests.
 pub trait Wire {
-    /// Encodes the request of `ticket` and appends it to `out`. [`Outbox::accepts`] must be true.
+    /// Appends one encoded request to `out`. `ticket` tracks the request until its response arrives.
+    ///
+    /// The caller must first check with [`Outbox::accepts`] that `out` has room.
     fn encode(&mut self, ticket: &mut Ticket, out: &mut Outbox);
 
     /// Decodes the answer to `ticket` from the start of `bytes`. Returns `None` while the answer is incomplete.

@@ -1,8 +1,7 @@
-//! Records the counts and latencies of one worker thread, and sends them to the collector in intervals of one second.
+//! Records one worker thread's counts and latencies, and reports them once per second.
 //!
-//! A sample belongs to the interval in which its answer came. If the request was due in the measured window but the
-//! answer came in the drain phase, the sample counts in the latencies but not in the throughput. Leaving it out of the
-//! latencies would hide the slowest answers.
+//! A sample belongs to the second in which its response arrived. Responses that arrive after measuring has ended count
+//! toward latency, but not toward throughput. Dropping these samples would hide the slowest responses.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::Sender;
@@ -25,12 +24,12 @@ pub enum Phase {
     Drain,
 }
 
-/// What a worker measures. An end-to-end run has workers of both roles.
+/// Which latency a worker thread measures: request to response, or producer to consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// The latency from a request's due time to its answer.
+    /// The worker measures the latency from a request's scheduled send time to its answer.
     Answers,
-    /// The latency from a record's due time to its arrival at the consumer.
+    /// The worker consumes records, and measures the latency from each record's scheduled send time to its arrival.
     Arrivals,
 }
 
@@ -51,8 +50,8 @@ impl Window {
         }
     }
 
-    /// Returns the end of the interval that begins at `after_ns`. Intervals end at whole seconds from the window's
-    /// start, and at the window's end.
+    /// Returns the first reporting boundary after the time `after_ns`. Boundaries lie one second apart, aligned to this
+    /// window's start. The window's end is an extra boundary.
     fn next_cut(&self, after_ns: u64) -> u64 {
         let offset = self.start_ns % SECOND;
         let second =
@@ -66,12 +65,12 @@ impl Window {
 pub struct Interval {
     pub role: Role,
     pub phase: Phase,
-    /// Start of the interval: `begin_ns < end_ns`.
+    /// Start of the interval, in nanoseconds since the run's start. Always less than `end_ns`.
     pub begin_ns: u64,
     pub end_ns: u64,
     pub latencies: Histogram<u64>,
-    /// Open loop: how late this client sent each request. The delay counts from the request's due time, or from when
-    /// the connection had room for it if that was later. The client causes this delay, not the server.
+    /// Time from when each request could have been sent until the client sent it, in nanoseconds. Waiting for a free
+    /// in-flight slot does not count. Meaningful only in open-loop runs.
     pub send_lag: Histogram<u64>,
     pub requests: u64,
     pub records: u64,
@@ -87,10 +86,12 @@ pub struct Troubles {
     pub retried: u64,
     /// Requests that were refused with an error that is not retriable.
     pub failed: u64,
-    /// Requests whose answer did not come in time. The latencies include them with the age that they had reached.
+    /// Number of requests that got no answer in time. For each of them, the time waited so far is recorded as its
+    /// latency.
     pub unanswered: u64,
     pub connections_lost: u64,
-    /// End-to-end runs: records on the topic that this run did not write.
+    /// Number of consumed records that this benchmark run did not produce. Counted only when measuring end-to-end
+    /// latency.
     pub foreign: u64,
 }
 
@@ -154,7 +155,8 @@ pub struct Recorder {
     window: Window,
     notes: Sender<Note>,
     current: Interval,
-    /// Number of records that are done, in all phases. The worker uses it to decide when the run is over.
+    /// Number of records produced or fetched so far, including the warm-up. A produced record counts when acknowledged,
+    /// or when sent if acks=0. The worker uses this count to decide when the run is over.
     pub records_done: u64,
 }
 
@@ -202,7 +204,7 @@ impl Recorder {
         }
     }
 
-    /// Records a request that was answered or, with acks=0, taken by the kernel.
+    /// Adds a completed request to the statistics. With acks=0, a request completes when it is written to the socket.
     pub fn on_done(&mut self, ticket: &Ticket, now_ns: u64, records: u64, bytes: u64) {
         self.current.requests += 1;
         self.on_records(records, bytes);
@@ -254,7 +256,8 @@ impl Recorder {
         self.current.troubles.foreign += records;
     }
 
-    /// Counts a request that was not answered. Its age is recorded as its latency, which is at least that long.
+    /// Counts a request that got no answer. Records the time from `due_ns` to `now_ns` as a lower bound of the
+    /// request's latency.
     pub fn on_unanswered(&mut self, due_ns: u64, now_ns: u64) {
         self.current.troubles.unanswered += 1;
         if self.role == Role::Answers {

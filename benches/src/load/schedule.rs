@@ -11,9 +11,11 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Creates the schedule of one worker. The run has `lanes` connections, and this worker serves `share` of them.
-    /// `rate` is the number of requests per second of all workers together. `phase` is the worker's index, which is
-    /// used to stagger the workers' first requests.
+    /// Creates the send schedule of one worker thread. The worker gets the fraction `share / lanes` of the total rate.
+    /// - `rate`: requests per second of all workers together.
+    /// - `share`: number of this worker's connections.
+    /// - `lanes`: number of connections of all workers together.
+    /// - `phase`: this worker's index, which staggers the workers' first requests.
     pub fn new(rate: f64, share: usize, lanes: usize, phase: usize) -> Schedule {
         assert!(rate > 0.0 && share > 0 && share <= lanes);
         // The lowest rate is a thousandth of a request per second, which is one request in about 17 minutes.
@@ -38,7 +40,7 @@ impl Schedule {
 /// What decides when the next request is sent.
 #[derive(Clone, Copy, Debug)]
 pub enum Pace {
-    /// A connection sends whenever it has fewer requests in flight than it may have.
+    /// Closed loop: a connection sends a new request whenever it is below its limit of in-flight requests.
     Closed,
     /// Requests are sent when the schedule makes them due.
     Open(Schedule),

@@ -1,5 +1,5 @@
-//! Sends IncrementalAlterConfigs requests, version 0. Each request sets five settings of one topic to new values, which
-//! takes about 200 B in the replicated log.
+//! Sends IncrementalAlterConfigs requests, version 0. Each request changes five settings of one topic, and adds about
+//! 200 B to the replicated log.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,8 +13,8 @@ const RESOURCE_TOPIC: i8 = 2;
 const OP_SET: i8 = 0;
 const SETTINGS: [&str; 5] =
     ["delete.retention.ms", "min.compaction.lag.ms", "retention.bytes", "retention.ms", "segment.ms"];
-/// Lower limit of the values that the settings get. All values have 18 digits, and are too large to
-/// affect any record or file.
+/// Lower bound of the values that the benchmark assigns to the topic configs in `SETTINGS`. All values have 18 digits.
+/// Such large time and size limits are never reached, so they trigger no deletion or segment roll.
 const VALUE_BASE: u64 = 100_000_000_000_000_000;
 const CORRELATION_AT: usize = 8;
 
@@ -25,8 +25,8 @@ pub struct AlterWire {
     /// Where the settings' values begin in `frame`.
     values_at: [usize; SETTINGS.len()],
     next_correlation: i32,
-    /// The settings' value, increased before each request. It begins above the values of earlier runs, because setting
-    /// a value again would change nothing.
+    /// The value to assign to the topic configs, incremented before each request. Every request must make a real
+    /// change, so the counter starts above the values of earlier runs.
     next_value: u64,
     nothing: Arc<[u8]>,
 }

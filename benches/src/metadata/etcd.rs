@@ -1,8 +1,9 @@
-//! A client for etcd's Put over gRPC. It implements only what this call needs: HTTP/2 (RFC 9113) with headers from the
-//! static table (RFC 7541), and a message with two fields.
+//! A minimal gRPC client for etcd's Put call. It implements HTTP/2 (RFC 9113) with headers from the static table (RFC
+//! 7541), and a protobuf message with two fields.
 //!
-//! Each request is an HTTP/2 stream, and streams may end in any order. An answer is counted only after the answers to
-//! all earlier requests. A successful call is answered with a message, a failed one only with headers.
+//! Each request is an HTTP/2 stream, and streams may end in any order. This client still reports the answers to the
+//! benchmark in request order. A call has succeeded if its answer contains a message, and has failed if the answer has
+//! only headers.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,8 +15,8 @@ use crate::load::{Answer, Arrival, Outbox, Reply, Ticket, Wire, WireError};
 const VALUE_BYTES: usize = 200;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEAD_BYTES: usize = 9;
-/// Size of the single HTTP/2 WINDOW_UPDATE that this client sends, on top of the initial window of 64 KiB. No run
-/// receives that many bytes.
+/// Increment of the HTTP/2 connection's flow-control window, in bytes, on top of the initial 64 KiB. No benchmark run
+/// receives this much, so the client sends only one WINDOW_UPDATE.
 const WINDOW_BYTES: u32 = 1 << 30;
 
 const DATA: u8 = 0;
@@ -29,21 +30,21 @@ const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// Which parts of an answer have arrived.
+/// The receive state of one HTTP/2 stream, which carries one Put call.
 #[derive(Clone, Copy, Default)]
 struct Stream {
     has_message: bool,
     has_ended: bool,
 }
 
-/// One connection that writes one key.
+/// A connection to etcd on which every request overwrites the same key.
 pub struct EtcdWire {
     address: SocketAddr,
     headers: Vec<u8>,
     message: Vec<u8>,
     next_stream: u32,
     streams: BTreeMap<i32, Stream>,
-    /// How many bytes of the receive buffer have been parsed already. They are consumed with the next answer.
+    /// Number of bytes at the start of the receive buffer that are parsed, but not yet reported as consumed.
     looked_at: usize,
     /// Frames to send before the next request: the connection preface, and acknowledgements of the server's
     /// SETTINGS and PING frames.

@@ -9,13 +9,13 @@ use super::summary::{Mode, RunConfig};
 use crate::cli::GroupsArgs;
 use crate::units::{grouped, nanos};
 
-/// The members of a run, and what they do.
+/// The parameters of a consumer group benchmark.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GroupShape {
     pub members: usize,
     pub groups: usize,
     pub heartbeat_s: f64,
-    /// Whether the members commit nothing, so that their heartbeats are measured.
+    /// Whether the members only send heartbeats. If so, the benchmark measures heartbeats instead of offset commits.
     pub is_idle: bool,
 }
 
@@ -87,7 +87,8 @@ impl RunConfig {
 #[derive(Clone, Copy, Debug)]
 pub struct Outage {
     pub broke_ns: u64,
-    /// When the first commit or, with idle members, the first heartbeat succeeded again.
+    /// The time of the member's first successful commit after the outage, or `None` if it has not recovered. For idle
+    /// members, a heartbeat counts instead of a commit.
     pub back_ns: Option<u64>,
     pub has_rejoined: bool,
 }

@@ -1,8 +1,10 @@
-//! Writes the HdrHistogram interval log: one compressed latency histogram per second, in nanoseconds. The standard
-//! HdrHistogram tools can read it.
+//! Writes an HdrHistogram interval log: one compressed latency histogram per second, in nanoseconds. The standard
+//! HdrHistogram tools can read the log.
 //!
-//! The main latencies of a run have no tag. In an end-to-end run, the latencies of acknowledgements follow with
-//! `Tag=ack`. The format is version 1.3 of HdrHistogram's `HistogramLogWriter`, with `V2Deflate` histograms in base64.
+//! An end-to-end run writes two lines per second. The untagged line holds the producer-to-consumer latencies, and the
+//! line with `Tag=ack` holds the acknowledgement latencies. Other runs write only untagged lines.
+//!
+//! The format is version 1.3 of HdrHistogram's `HistogramLogWriter`, with `V2Deflate` histograms in base64.
 
 use std::io::Write;
 use std::time::{Duration, SystemTime};
@@ -14,7 +16,8 @@ use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 use crate::collect::Second;
 use crate::load::recorder::{Interval, Phase};
 
-/// The log gives the maximum of each interval in milliseconds, while the histograms hold nanoseconds.
+/// Nanoseconds per millisecond. The histograms hold nanoseconds, but each line of the log states its maximum latency in
+/// milliseconds.
 const MAX_VALUE_DIVISOR: f64 = 1e6;
 
 pub struct HistogramLog {

@@ -20,12 +20,12 @@ use crate::units::{byte_rate, civil, grouped, nanos};
 use hlog::HistogramLog;
 use summary::{RunConfig, Summary};
 
-/// Prints a note on standard error, apart from the results.
+/// Prints a note to standard error, so that the note does not mix with the results.
 pub fn note(text: &str) {
     eprintln!("note: {text}");
 }
 
-/// Prints the progress line of one second, while the run goes on.
+/// Prints a progress line to standard error, with the throughput and latencies of a one-second period.
 pub fn progress_line(second: &Second) {
     let Some(headline) = second.headline() else { return };
     // A second of the drain gets a line only if answers still came in it.
@@ -75,7 +75,8 @@ pub fn progress_line(second: &Second) {
     eprintln!("{line}");
 }
 
-/// The files of a run, and the folder that they go to, if any.
+/// Writes a run's result files: `latency.hlog`, `summary.json` and `report.html`. With `--no-files`, nothing is
+/// written.
 pub struct Files {
     folder: Option<PathBuf>,
     starts_in: Duration,
@@ -96,7 +97,8 @@ impl Files {
         })
     }
 
-    /// Creates the folder for the results. Called before the run, so that no results are lost if this fails.
+    /// Creates the folder for the results. Call this before the benchmark, so that a bad path does not waste a whole
+    /// run.
     pub fn open(output: &OutputArgs, config: &RunConfig) -> Result<Files> {
         let folder = Files::folder_of(output, config);
         if let Some(folder) = &folder {

@@ -59,8 +59,8 @@ pub struct RunConfig {
     pub warmup_s: f64,
     pub duration_s: Option<f64>,
     pub records: Option<f64>,
-    /// The group members, if this is a run with consumer groups. Such a run counts commits or heartbeats as its
-    /// records.
+    /// The parameters of a consumer group benchmark, or `None` for other benchmarks. In a group benchmark, each offset
+    /// commit or heartbeat is reported as one "record".
     #[serde(default)]
     pub groups: Option<GroupShape>,
 }
@@ -274,7 +274,7 @@ pub struct ServerCpu {
     pub us_per_record: f64,
     /// Average number of busy cores during the measured window.
     pub cores: f64,
-    /// Average number of busy cores before the load began.
+    /// CPU usage of the idle server, in cores, measured before the load began.
     pub idle_cores: Option<f64>,
 }
 
@@ -289,7 +289,7 @@ pub struct LogGrowth {
 /// The results of one second of the run.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct SecondReport {
-    /// End of the second, in seconds from the start of the measured window.
+    /// The time at which this sample ends, in seconds since measuring began.
     pub at_s: f64,
     pub records_per_s: f64,
     pub bytes_per_s: f64,
@@ -306,15 +306,15 @@ pub struct Summary {
     pub config: RunConfig,
     pub throughput: Throughput,
     pub latency: Latency,
-    /// End-to-end runs: the latency from a request's due time to its acknowledgement.
+    /// The latency from a produce request's scheduled send time to its acknowledgement. Set only in end-to-end runs.
     pub ack_latency: Option<Latency>,
-    /// Open loop: the delay between the moment a request was due and could be sent, and the moment this client sent it.
-    /// Large values mean that the client is the bottleneck.
+    /// How late the client itself sent its requests, compared with the schedule. Time spent waiting for a free
+    /// in-flight slot is excluded. Large values mean that the client is the bottleneck. `None` in closed-loop runs.
     pub send_lag: Option<Latency>,
     pub troubles: TroubleReport,
     pub cpu: Option<CpuReport>,
     pub log_growth: Option<LogGrowth>,
-    /// Runs with consumer groups: how often members had to join again, and how long a failover took.
+    /// The number of rejoins and the failover times of a consumer group benchmark. `None` for other benchmarks.
     #[serde(default)]
     pub groups: Option<GroupsReport>,
     pub failure: Option<String>,

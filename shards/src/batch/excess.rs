@@ -5,17 +5,19 @@
 
 use super::{Compression, UNPACKED_BYTES_MAX, parse_header};
 
-/// The highest compression ratio that counts as ordinary. Bytes decompressed beyond this ratio count as `Excess`.
+/// The highest compression ratio (decompressed size / compressed size) that counts as ordinary.
 pub(super) const UNPACKED_PER_BYTE_MAX: usize = 256;
 
-/// A running total of the bytes that were decompressed beyond the ordinary ratio. Each batch adds
-/// `decompressed size - UNPACKED_PER_BYTE_MAX * compressed size`, if that is positive.
+/// Counts the bytes by which decompressed batches exceed their allowance, to detect decompression bombs.
+///
+/// A batch's allowance is `UNPACKED_PER_BYTE_MAX` times its compressed size.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Excess(usize);
 
 impl Excess {
-    /// Whether validating `records` would decompress any batch, and so could add excess bytes. `reads_records` is true
-    /// if the topic's settings make the leader inspect every record.
+    /// Whether validating `records` would decompress any batch, and so could raise this decompression-bomb counter.
+    ///
+    /// `reads_records` is true if the topic's settings make the leader inspect every record.
     pub(crate) fn may_grow_by(mut records: &[u8], reads_records: bool) -> bool {
         while let Ok(header) = parse_header(records) {
             let is_compressed = header.attributes.compression() != Some(Compression::None);
@@ -31,7 +33,8 @@ impl Excess {
         self.0 += unpacked.len().saturating_sub(batch.len().saturating_mul(UNPACKED_PER_BYTE_MAX));
     }
 
-    /// Whether the excess bytes have grown by more than `UNPACKED_BYTES_MAX` since `earlier`.
+    /// Whether this decompression-bomb counter has grown by more than `UNPACKED_BYTES_MAX` bytes since the snapshot
+    /// `earlier`.
     pub(crate) fn is_too_large(self, earlier: Self) -> bool {
         self.0 - earlier.0 > UNPACKED_BYTES_MAX
     }

@@ -13,7 +13,8 @@ use crate::ids::{LeaderEpoch, Offset};
 /// Largest number of offsets that one batch can span.
 pub const FILLER_OFFSETS_MAX: u64 = 1 << 31;
 
-/// Returns an empty batch that starts at `base` and spans `offsets` offsets.
+/// Returns a batch without records that covers the offset range `base..base + offsets`. A leader sends such a batch to
+/// a follower in place of a gap that compaction has left.
 ///
 /// # Panics
 /// If `offsets` is 0 or more than [`FILLER_OFFSETS_MAX`].

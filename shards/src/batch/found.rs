@@ -15,16 +15,17 @@ pub struct Found {
     pub timestamp_ms: i64,
 }
 
-/// The function `max_timestamp_ms` decompresses at most this many bytes per stored byte, so that a decompression bomb
-/// cannot stall the shard. The limit for one batch is never below [`TIMED_BYTES_MIN`] bytes.
+/// Maximum compression ratio when a batch is decompressed to find its max timestamp. The limit keeps a decompression
+/// bomb from stalling the shard. The first [`TIMED_BYTES_MIN`] bytes of output are always allowed.
 const TIMED_BYTES_PER_BYTE: usize = 64;
 const TIMED_BYTES_MIN: usize = 1024 * 1024;
 
 /// Returns the largest timestamp of the batch's records, in ms since the epoch, or -1 if they have none.
 ///
-/// The value normally comes from the header. If the header field is -1 or 0, the value is computed from the records, as
-/// in Kafka. Sarama before 1.45.1 always sends -1, and librdkafka sends 0 for records without timestamps. If compressed
-/// records are damaged or too large, only the part that was decompressed counts.
+/// The value normally comes from the header. If the header says -1 or 0, the records are scanned, as in Kafka. The scan
+/// skips records that cannot be decompressed because of damage or size.
+///
+/// Sarama before 1.45.1 always sends -1, and librdkafka sends 0 for records without timestamps.
 pub fn max_timestamp_ms(header: &BatchHeader, batch: &[u8]) -> i64 {
     max_timestamp_counted(header, batch, &mut Excess::default())
 }
@@ -44,12 +45,13 @@ pub(super) fn max_timestamp_counted(header: &BatchHeader, batch: &[u8], excess: 
     record::timestamps(records, header).fold(first_ms.max(-1), |max_ms, (_, ms)| max_ms.max(ms))
 }
 
-/// Searches the stored `batch`, starting at offset `from`, for the first record with a timestamp of at least
-/// `timestamp_ms`. `None` means that all timestamps in the batch are smaller, or that compaction left no record.
+/// Finds the first record in `batch` with `offset >= from` and `timestamp >= timestamp_ms`. Returns `None` if the batch
+/// is empty or its max timestamp is too low.
 ///
-/// Sometimes the header's max timestamp is at least `timestamp_ms`, but the search finds no such record. The result is
-/// then the batch's first offset at or after `from`, so a consumer that starts there misses nothing. That result has
-/// the first record's timestamp, or the batch's max timestamp if compaction has changed the batch.
+/// The search can still fail, for example if the batch cannot be decompressed. The result is then a fallback from which
+/// a consumer misses nothing:
+/// - The offset is `max(base offset, from)`.
+/// - The timestamp is the first record's, or the max timestamp if compaction has changed the batch.
 pub fn first_at_or_after(
     header: &BatchHeader,
     batch: &[u8],
@@ -72,9 +74,10 @@ pub fn first_at_or_after(
     Some(found.unwrap_or(first))
 }
 
-/// Returns the record with the largest timestamp in the stored `batch`, ignoring offsets before `from`. Ties go
-/// to the earliest record. `None` means that the batch has no records. If the records cannot be decompressed,
-/// the result is the last offset of the batch.
+/// Finds the record with the largest timestamp among those with `offset >= from`. Ties go to the earliest record.
+/// Returns `None` if the batch is empty.
+///
+/// If no such record can be read, falls back to the batch's last offset and the header's max timestamp.
 pub fn largest_timestamp(header: &BatchHeader, batch: &[u8], from: Offset) -> Option<Found> {
     if header.records == 0 {
         return None;
@@ -88,8 +91,10 @@ pub fn largest_timestamp(header: &BatchHeader, batch: &[u8], from: Offset) -> Op
     Some(found.unwrap_or(last))
 }
 
-/// Returns the offsets and timestamps of the records at or after `from`. The iterator is empty if the records
-/// cannot be decompressed. `None` means that the batch's base offset is negative.
+/// Iterates over the offsets and timestamps of the records with `offset >= from`. Yields nothing if decompression
+/// fails.
+///
+/// Returns `None` if the header is invalid because its base offset is negative.
 fn timestamps<'a>(
     header: &'a BatchHeader,
     batch: &'a [u8],

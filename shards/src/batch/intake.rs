@@ -1,5 +1,9 @@
-//! Applies the topic settings that make the leader inspect or rewrite produced batches: the codec, the timestamp type
-//! and the maximum age of records. This module is pure. Topics with the default settings bypass it.
+//! Applies the topic settings that make the leader inspect or rewrite produced batches:
+//! - `compression.type`
+//! - `message.timestamp.type`
+//! - `message.timestamp.before.max.ms`
+//!
+//! Batches for a topic with the default settings skip this step. This module does no I/O.
 
 use super::excess::UNPACKED_PER_BYTE_MAX;
 use super::{
@@ -8,7 +12,7 @@ use super::{
 };
 use crate::error::PartitionError;
 
-/// Minimum decompression budget of one append, in bytes. It applies however small the compressed batches are.
+/// Number of decompressed bytes that one append is always allowed, however small its batches are.
 const UNPACKED_BYTES_MIN: usize = 2 << 20;
 const HAS_CODECS: bool = cfg!(feature = "compression");
 
@@ -24,9 +28,11 @@ pub struct Intake {
 }
 
 impl Intake {
-    /// Applies the topic's settings to `batches`, writes the resulting batches to `out` and returns them. `wall_ms` is
-    /// the leader's wall-clock time. If the `compression` feature is off, this function keeps the producer's codec, and
-    /// does not check the age of compressed records.
+    /// Checks the age of the records in `batches`, and applies the topic's codec and timestamp type. The resulting
+    /// batches are stored in `out`. `wall_ms` is the leader's wall-clock time.
+    ///
+    /// A build without the `compression` feature never changes the codec, and skips the age check for compressed
+    /// batches.
     ///
     /// # Errors
     /// Fails if records are too old or cannot be decompressed, or a rewritten batch is larger than `batch_bytes_max`.

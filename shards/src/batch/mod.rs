@@ -436,8 +436,7 @@ pub fn validate_produced(records: &[u8], limits: Limits) -> Result<Batches<'_>, 
     validate_counted(records, limits, &mut Excess::default())
 }
 
-/// Works like [`validate_produced`], and also tracks unusually high compression. If a batch expands to more than
-/// `UNPACKED_PER_BYTE_MAX` times its compressed size, the extra bytes are added to `excess`.
+/// Works like [`validate_produced`], and also updates `excess`, the counter that detects decompression bombs.
 pub(crate) fn validate_counted<'a>(
     records: &'a [u8],
     limits: Limits,

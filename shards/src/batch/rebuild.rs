@@ -8,7 +8,7 @@ use super::{Attributes, CRC_AT, HEADER_BYTES, OUTSIDE_CRC_BYTES, PREFIX_BYTES};
 /// The new field values for a rewritten batch.
 #[derive(Clone, Copy, Debug)]
 pub struct Rebuilt<'a> {
-    /// The new attribute bits, whose codec must match `body`.
+    /// The batch header's new `attributes` field. It must name the codec with which the new records are compressed.
     pub attributes: Attributes,
     /// The base of the timestamp deltas in `body`, in ms. If `attributes` has the delete horizon bit, this value is
     /// also the delete horizon.

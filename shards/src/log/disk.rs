@@ -52,8 +52,10 @@ impl FileNo {
     }
 }
 
-/// The bit of `SegmentName::generation` that marks an [adopted](super::adopted) segment: a hard link to a journal file.
-/// If it is set, the other 31 bits identify that file. They are a CRC of the file's number and other header fields.
+/// The bit in `SegmentName::generation` that marks an [adopted](super::adopted) segment, which is a hard link to a
+/// write-ahead log file.
+///
+/// If the bit is set, the other 31 bits are a fingerprint of that file instead of a compaction counter.
 pub const ADOPTED: u32 = 1 << 31;
 
 /// Identifies a segment by its partition, its base offset and its compaction generation.
@@ -63,9 +65,10 @@ pub struct SegmentName {
     pub partition: PartitionId,
     /// The segment's base offset: the segment holds no record before it.
     pub base: Offset,
-    /// The segment's compaction generation: 0 if it was never compacted, and higher after each compaction. If the
-    /// [`ADOPTED`] bit is set, the value is not a count. It identifies the journal file that the segment is a hard link
-    /// to.
+    /// Distinguishes segment files that have the same base offset. The meaning depends on the [`ADOPTED`] bit:
+    /// - Bit clear: a counter that is 0 for a segment that was never compacted, and grows with each compaction.
+    /// - Bit set: the segment is a reused file of the journal (the write-ahead log), and the value identifies that
+    ///   file.
     pub generation: u32,
 }
 
@@ -186,26 +189,29 @@ pub enum DiskOp {
         /// Size of the new file, in bytes.
         size: u64,
     },
-    /// Hard-links a journal file into a partition's folder. The folder must exist. The journal file is full, and is
-    /// never written while the link exists. When [`DiskEvent::Done`] arrives, the link is not durable yet.
+    /// Hard-links a full journal file into a partition's folder, as a segment. The folder must exist. The caller must
+    /// not write to the file while the link exists. The link is not yet durable when [`DiskEvent::Done`] arrives.
     Link {
         /// Identifies the operation in its completion event.
         op: OpNo,
         /// The journal file to link.
         file: FileNo,
-        /// The name that the file gets in the partition's folder. Its `generation` has the `ADOPTED` bit set.
+        /// The segment name under which the file is linked. Its `generation` must have the `ADOPTED` bit set.
         segment: SegmentName,
     },
-    /// Moves an adopted segment (a former journal file) back into the journal's folder for reuse, by renaming it. Fails
-    /// with [`DiskError::NotReusable`] if the file has another hard link or the wrong size. The rename is not yet
-    /// durable when [`DiskEvent::Done`] arrives: a crash may leave the old name, the new name, or both.
+    /// Moves a segment file that `Link` created back into the journal's folder, for recycling.
+    ///
+    /// The journal must have removed its own link first. Fails with [`DiskError::NotReusable`] if the file still has
+    /// another hard link, or has the wrong size.
+    ///
+    /// The rename is not yet durable when [`DiskEvent::Done`] arrives. After a crash, the file may have the old name,
+    /// the new name, or both.
     Return {
         /// Identifies the operation in its completion event.
         op: OpNo,
-        /// The segment whose file is moved. The partition's log no longer uses this segment.
+        /// The segment file to move. The segment must no longer be part of the partition's log.
         segment: SegmentName,
-        /// The file's original number in the journal. The file is renamed back to this number, which must not be in
-        /// use.
+        /// The journal file name to move the file to. This is the file's original number, which must not be in use.
         to: FileNo,
         /// Size that the file must have, in bytes.
         size: u64,
@@ -218,13 +224,14 @@ pub enum DiskOp {
         op: OpNo,
         /// The file's current number.
         from: FileNo,
-        /// The file's new number.
+        /// The number that the journal file is renamed to. Journal files are named by number.
         to: FileNo,
     },
-    /// Writes `parts` one after the other into a journal file, beginning at `position`. The parts are contiguous in
-    /// memory. Their start address and their total length are multiples of [`SECTOR`].
+    /// Writes the concatenation of `parts` into a journal file at `position`. The parts must be adjacent slices of one
+    /// memory range. The range's address and length must be multiples of [`SECTOR`].
     ///
-    /// If `sync` is set, this write is durable when [`DiskEvent::Written`] arrives. Earlier writes may not be.
+    /// If `sync` is set, this write is durable when [`DiskEvent::Written`] arrives. `sync` guarantees nothing about
+    /// earlier writes.
     ///
     /// If the disk is full, the write completes with [`DiskEvent::Unwritten`]. This can happen even in a preallocated
     /// file, because a copy-on-write file system needs free space to overwrite blocks.
@@ -361,7 +368,7 @@ pub enum DiskEvent {
         op: OpNo,
         /// Each journal file with its size in bytes, in any order.
         files: Vec<(FileNo, u64)>,
-        /// The files that have another hard link.
+        /// The journal files that have more than one hard link.
         linked: Vec<FileNo>,
     },
     /// The result of [`DiskOp::Prepare`], [`DiskOp::Allocate`] or [`DiskOp::Recycle`].

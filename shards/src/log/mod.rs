@@ -112,7 +112,7 @@ pub enum FatalReason {
         file: FileNo,
         /// Byte position in the file at which a valid chunk was expected.
         position: u64,
-        /// Sequence number of the expected chunk; 0 if the first file to replay is missing.
+        /// Sequence number of the first journal write that recovery could not read, or 0 if unknown.
         sequence: u64,
     },
     /// A journal file has a format version that this release cannot read.

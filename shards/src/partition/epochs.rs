@@ -20,8 +20,9 @@ struct Entry {
 }
 
 impl EpochCache {
-    /// Registers that `epoch` begins at `start`. Does nothing if this epoch or a later one is already known, so it is
-    /// safe to call on every append. An earlier epoch with the same start offset is empty, and is removed.
+    /// Records that `epoch` begins at offset `start`, and drops older epochs that hold no records as a result.
+    ///
+    /// Does nothing if this epoch or a later one is already known, so it is safe to call on every append.
     pub fn begin(&mut self, epoch: LeaderEpoch, start: Offset) {
         if self.entries.last().is_some_and(|last| last.epoch >= epoch) {
             return;
@@ -83,11 +84,12 @@ impl EpochCache {
         Some(EpochEnd { epoch: entry.epoch, end })
     }
 
-    /// Returns the end of the leader epoch `asked` for a client, by the rules of Kafka's `LeaderEpochFileCache`:
-    /// - If `asked` is larger than all known epochs, the result is `None`. This
-    ///   log never had records of that epoch, and the client resets its position.
-    /// - If `asked` is smaller than all known epochs, the records of `asked` have been deleted. The result is the log's
-    ///   first offset, so that a client that is at this offset can keep reading.
+    /// Answers a client's query for the end offset of a leader epoch. The rules are those of Kafka's
+    /// `LeaderEpochFileCache`:
+    /// - If `asked` is larger than all known epochs, the result is `None`. This log never had records of that epoch,
+    ///   and the client resets its position.
+    /// - If `asked` is smaller than all known epochs, that epoch's records have been deleted. The result is the log's
+    ///   first offset, so that a client at this offset can keep reading.
     /// - Otherwise the result is that of [`Self::end_of`].
     pub fn end_for_client(&self, asked: LeaderEpoch, log_end: Offset) -> Option<EpochEnd> {
         let first = self.entries.first()?;

@@ -27,7 +27,7 @@ pub struct Follower {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Misfit {
-    /// The replica is not a follower in the leader epoch under which the batch was sent.
+    /// The batch was sent in a different leader epoch, or this replica is not a follower.
     #[error("they belong to another leader epoch than the one this replica follows")]
     OtherEpoch,
     /// The batch does not begin at the follower's log end offset.
@@ -45,7 +45,7 @@ pub enum Misfit {
         found: i32,
         /// The newest leader epoch in the follower's log, or 0 if it has none.
         last: LeaderEpoch,
-        /// The leader epoch that the replica follows.
+        /// The follower's current leader epoch, which is the highest that a batch may carry.
         followed: LeaderEpoch,
     },
 }
@@ -70,7 +70,8 @@ pub enum Truncation {
 pub struct AppliedEnds {
     /// Whether the high watermark moved.
     pub moved: bool,
-    /// The new log start offset, if the leader has deleted records. The caller must apply it to the log (rule R24).
+    /// The new log start offset, if the leader has deleted records. The caller must apply it to the log (rule R24 in
+    /// `shards/README.md`).
     pub start: Option<Offset>,
 }
 
@@ -105,12 +106,13 @@ impl Partition {
         Truncation::Cut { end: end.clamp(self.log_start, self.ends.log) }
     }
 
-    /// Returns how to truncate after the leader has refused a subscription as out of range (rule R24). The leader's log
-    /// spans `start` to `end`. The refusal means that the follower's log ends outside this range, or that the two logs
-    /// share no leader epoch.
+    /// Decides how the follower truncates its log after the leader answered "out of range" (rule R24 in
+    /// `shards/README.md`).
     ///
-    /// Normally the follower discards all its records. Its log then restarts at `start` or at its current log start,
-    /// whichever is later. The exception is an empty log that begins after `end`, which is truncated to `end`.
+    /// The leader holds the offsets `start..end`. It gives this answer if the follower's log ends outside that range,
+    /// or if the two logs share no leader epoch.
+    /// - An empty log that ends after `end` is moved back to `end`.
+    /// - Any other log is emptied. It continues at the higher of the two replicas' log start offsets.
     pub fn truncation_for_range(&self, start: Offset, end: Offset) -> Truncation {
         if self.ends.log == self.log_start && self.ends.log > end {
             return Truncation::Cut { end };
@@ -118,12 +120,11 @@ impl Partition {
         Truncation::Anew { start: start.max(self.log_start) }
     }
 
-    /// Checks that a batch from the leader continues this log.
-    /// Returns the base offset and the leader epoch of the batch.
+    /// Checks that a batch from the leader continues this log. Returns the batch's base offset and leader epoch.
     ///
-    /// Normally the batch must begin at the log end offset. The exception is an empty log whose start offset falls in
-    /// the middle of the batch, because the leader has deleted the batch's first records. The caller must then truncate
-    /// the log to the base offset before it appends the batch.
+    /// Normally the batch must begin at the log end offset. If this log is empty, the batch may also begin earlier and
+    /// span that offset. This happens when the leader's log start offset lies inside a batch, because batches are sent
+    /// whole. The caller must then move the empty log back to the base offset before appending.
     ///
     /// # Errors
     /// [`Misfit`] says why the batch does not continue this log.

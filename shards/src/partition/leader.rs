@@ -23,9 +23,8 @@ pub(super) struct Leader {
     /// The producers with a transaction that the coordinator verified in this leader epoch. An entry is removed when
     /// the transaction's commit or abort marker is appended.
     pub verified: BTreeMap<ProducerId, ProducerEpoch>,
-    /// The `Stamp` (logical timestamp) of each producer's last commit or abort marker in this leader epoch. A
-    /// transaction verification, or a request to write a marker, must carry a newer stamp. Otherwise the leader ignores
-    /// it.
+    /// The coordinator's logical timestamp for each producer's last commit or abort in this leader epoch. A
+    /// verification or marker without a newer timestamp is stale, and is ignored.
     pub marked: BTreeMap<ProducerId, Stamp>,
     /// New producers whose first batch has arrived, but is not in the log yet.
     pub starting: BTreeMap<ProducerId, ProducerEpoch>,
@@ -41,7 +40,8 @@ pub enum Followed {
     },
     /// The follower's log diverges from the leader's at or before the offset `end` (rule R19 in `shards/README.md`).
     Diverging {
-        /// The largest epoch in the leader's log that does not exceed the follower's last epoch.
+        /// The follower's last epoch or, if the leader's log lacks it, the closest earlier epoch in that log. The
+        /// follower uses it to find where to truncate.
         epoch: LeaderEpoch,
         /// The end offset of `epoch` in the leader's log.
         end: Offset,
@@ -116,8 +116,7 @@ impl Partition {
         }
     }
 
-    /// Discards the progress that `node` acknowledged in an earlier incarnation. `registration` is the node's current
-    /// broker epoch.
+    /// Discards the progress that `node` acknowledged under a broker epoch older than `registration`.
     pub fn forget_before(&mut self, node: NodeId, registration: RegistrationEpoch) {
         if let Role::Leader(leader) = &mut self.role {
             leader.in_sync.forget_before(node, registration);
@@ -153,8 +152,10 @@ impl Partition {
         }
     }
 
-    /// Handles the controller's definite refusal of an ISR proposal. Drops the pending proposal if it was based on
-    /// `partition_epoch`, then advances the high watermark if possible.
+    /// Drops the pending ISR proposal after the controller refused it, then advances the high watermark if possible.
+    /// `partition_epoch` identifies the refused proposal; any other proposal stays pending.
+    ///
+    /// Call this only if the proposal is certain never to take effect. A timeout does not prove that.
     pub fn on_isr_refused(&mut self, now: Instant, partition_epoch: crate::ids::PartitionEpoch) {
         if let Role::Leader(leader) = &mut self.role {
             leader.in_sync.on_refused(now, partition_epoch);
@@ -174,8 +175,11 @@ impl Partition {
         }
     }
 
-    /// Whether the ISR has the configured minimum size. Replicas that are proposed as new ISR members count too. The
-    /// leader acknowledges committed records to producers only while this holds (rule R13 in `shards/README.md`).
+    /// Whether this replica leads and its ISR meets `min.insync.replicas`. Replicas whose addition to the ISR is
+    /// pending count too.
+    ///
+    /// A waiting `acks=all` append needs this to succeed, in addition to being committed (rule R13 in
+    /// `shards/README.md`).
     pub fn has_quorum(&self) -> bool {
         self.in_sync().is_some_and(|in_sync| in_sync.has_maximal_quorum(self.config.isr_min))
     }
@@ -188,9 +192,10 @@ impl Partition {
         }
     }
 
-    /// Picks a client's preferred read replica from `candidates` (KIP-392): an in-sync follower whose log holds the
-    /// offset `from`. Prefers the follower with the highest log end offset, because a lagging follower would send its
-    /// readers back to the leader.
+    /// Picks the follower that a consumer should fetch from (the preferred read replica of KIP-392).
+    ///
+    /// Only in-sync `candidates` that hold offset `from` qualify. The longest log wins, since it is the most likely to
+    /// have the consumer's next records.
     pub fn nearer(&self, candidates: &[NodeId], from: Offset) -> Option<NodeId> {
         let in_sync = self.in_sync()?;
         let found = candidates.iter().filter_map(|&node| Some((in_sync.end_of_holder(node, from)?, node)));
@@ -227,14 +232,15 @@ impl Partition {
         Ok(self.high_watermark)
     }
 
-    /// Checks that all records committed by earlier leaders lie before the offset `below`.
+    /// Checks that a timestamp search may report "not found". `below` is the high watermark at the time the search
+    /// began.
     ///
-    /// A search by timestamp calls this if it finds nothing. `below` is then the high watermark at the time the search
-    /// began. If the check fails, the search may have missed committed records, so its empty result cannot be trusted.
+    /// A new leader's high watermark can lag behind what earlier leaders committed, so the search may have missed
+    /// records (rule R16 in `shards/README.md`).
     ///
     /// # Errors
-    /// [`PartitionError::OffsetNotAvailable`] if `below` lies before the start of this leader epoch (rule R16);
-    /// [`PartitionError::NotLeader`] if this replica does not lead.
+    /// - [`PartitionError::OffsetNotAvailable`] if the current leader epoch starts after `below`
+    /// - [`PartitionError::NotLeader`] if this replica does not lead
     pub fn check_committed_before(&self, below: Offset) -> Result<(), PartitionError> {
         if below < self.leader()?.epoch_start { Err(PartitionError::OffsetNotAvailable) } else { Ok(()) }
     }

@@ -59,8 +59,8 @@ pub struct Partition {
     pub(crate) bytes_written: u64,
     /// The produce and fetch requests that wait for the high watermark to advance.
     pub waiters: Waiters,
-    /// The followers that subscribe to this partition's updates. A shard leaves this field empty. It exists for
-    /// programs that embed this crate and implement their own replication.
+    /// A list of subscribed followers, for programs that embed this crate and implement their own replication. The
+    /// built-in replication does not use this field.
     pub audience: Audience,
 }
 
@@ -73,7 +73,7 @@ pub struct Audience {
     pub is_marked: bool,
 }
 
-/// A follower's subscription. Each node has at most one per partition.
+/// A follower's subscription to a partition. Each follower node has at most one subscription per partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Member {
     /// The follower's node.
@@ -87,18 +87,21 @@ pub struct Member {
 /// The effect of an [`Assignment`] on a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Assigned {
-    /// The assignment was ignored, because its partition epoch is older than the replica's (rule R2).
+    /// The assignment was ignored, because its partition epoch is older than the replica's (rule R2 in
+    /// `shards/README.md`).
     Stale,
     /// This replica still leads, in the same leader epoch.
     Leading,
-    /// This replica leads in a new leader epoch. Pending requests from an earlier epoch must be answered (rule R15).
+    /// This replica is the leader in a new leader epoch. The caller must fail produce requests from earlier epochs with
+    /// `NotLeader` (rule R15 in `shards/README.md`).
     LeadingAnew,
     /// This replica still follows, in the same leader epoch.
     Following,
-    /// This replica follows in a new leader epoch. Pending requests from its time as leader must be answered
-    /// (rule R15).
+    /// This replica is a follower in a new leader epoch. The caller must fail any waiting produce requests with
+    /// `NotLeader` (rule R15 in `shards/README.md`).
     FollowingAnew,
-    /// This replica neither leads nor follows. All pending requests must be answered (rule R15).
+    /// This replica has no role: the partition has no leader, or is not assigned to this node. The caller must fail any
+    /// waiting produce requests with `NotLeader` (rule R15 in `shards/README.md`).
     NotLeading,
 }
 
@@ -161,7 +164,7 @@ impl Partition {
         }
     }
 
-    /// Returns the offset before which this replica knows all records to be committed.
+    /// Returns the high watermark: the offset after the last record that this replica knows to be committed.
     pub fn high_watermark(&self) -> Offset {
         self.high_watermark
     }
@@ -245,8 +248,10 @@ impl Partition {
         state.ledger.clone_from(&self.ledger);
     }
 
-    /// Replays a batch from the journal during recovery. `is_noted` means that the leader epochs, producers and high
-    /// watermark in the checkpoint already reflect this batch. In that case only the log's end offsets change.
+    /// Replays a batch from the journal during recovery.
+    ///
+    /// Set `is_noted` if the restored checkpoint already includes the batch's effects. The replay then only moves the
+    /// log end offset, and leaves the leader epochs and the producer state alone.
     pub fn replay(&mut self, now: Instant, header: &BatchHeader, base: Offset, is_noted: bool) {
         if !is_noted {
             // A checkpoint that was made while this replica led contains the
@@ -280,8 +285,10 @@ impl Partition {
         self.trim_ledger();
     }
 
-    /// Replays a truncation from the journal during recovery. `is_noted` means that the leader epochs, producers and
-    /// high watermark in the checkpoint already reflect this truncation.
+    /// Replays a truncation from the journal during recovery.
+    ///
+    /// Set `is_noted` if the restored checkpoint already includes the truncation's effects. The replay then only lowers
+    /// the log end offset.
     pub fn replay_cut(&mut self, end: Offset, is_noted: bool) {
         if is_noted {
             self.ends = Ends { log: self.ends.log.min(end), flushed: self.ends.flushed.min(end) };
@@ -295,8 +302,10 @@ impl Partition {
         self.replay_start(start, false);
     }
 
-    /// Replays a change of the log start offset from the journal during recovery. `is_noted` means that the transaction
-    /// state in the checkpoint already reflects this change.
+    /// Advances the log start offset during journal replay.
+    ///
+    /// Transactions whose records are now deleted are forgotten. Set `is_noted` if the restored checkpoint has already
+    /// forgotten them.
     pub fn replay_start(&mut self, start: Offset, is_noted: bool) {
         self.log_start = self.log_start.max(start);
         // A log that ended before `start` is now empty and continues at `start`.
@@ -343,8 +352,9 @@ impl Partition {
         Ok(Admission::New { epoch: leader.epoch })
     }
 
-    /// Returns the time at which to call [`Partition::expire_producers`], or `None`
-    /// if a timer for it is already set. Call this before an idempotent append.
+    /// Arms the producer expiry timer and returns its deadline, or `None` if the timer is already armed.
+    ///
+    /// Call this for each idempotent append, and call [`Partition::expire_producers`] at the deadline.
     pub fn arm_producers(&mut self, now: Instant) -> Option<Instant> {
         let first = !std::mem::replace(&mut self.producers_armed, true);
         first.then(|| self.producers.next_expiry().unwrap_or(now + producers::EXPIRY))
@@ -387,17 +397,17 @@ impl Partition {
     /// Checks that a consumer may fetch at offset `from`. Returns the high watermark, which is the limit of the read. A
     /// follower serves the fetch only if `from_follower` is set (KIP-392).
     ///
-    /// Reading from a follower is safe, because it serves only committed records. Every leader has these records, so
-    /// the follower never has to truncate them. An unclean election breaks this guarantee. After such an
-    /// election, a consumer's offset may lie beyond the end of a follower's log. The consumer must then ask the leader,
-    /// because only the leader knows where the log ends.
+    /// Reading from a follower is safe, because a follower serves only committed records. Only an unclean election can
+    /// truncate those records. After such an election, a consumer's offset may lie beyond the end of a follower's log.
+    /// The consumer must then ask the leader, because only the leader knows where the log ends.
     ///
     /// # Errors
-    /// - [`PartitionError::OffsetOutOfRange`] if `from` lies outside the log
-    /// - [`PartitionError::OffsetNotAvailable`] if `from` lies beyond the end of a follower's log
+    /// - [`PartitionError::OffsetOutOfRange`] if `from` is below the log start offset, or this replica leads and `from`
+    ///   is beyond its log end
+    /// - [`PartitionError::OffsetNotAvailable`] if this replica follows and `from` is beyond its log end
     /// - [`PartitionError::NotLeader`] if this replica may not answer
     /// - [`PartitionError::FencedLeaderEpoch`] or [`PartitionError::UnknownLeaderEpoch`] if `current_epoch` is not the
-    ///   replica's leader epoch (rule R4)
+    ///   replica's leader epoch (rule R4 in `shards/README.md`)
     pub fn readable(
         &self,
         current_epoch: Option<LeaderEpoch>,
@@ -440,8 +450,8 @@ impl Partition {
         self.leader().ok().map(|leader| leader.epoch)
     }
 
-    /// Checks that this replica leads, and that the client's leader epoch `current`, if given, matches the replica's
-    /// epoch (rule R4).
+    /// Checks that this replica leads, and that the client's leader epoch, if given, matches the replica's (rule R4 in
+    /// `shards/README.md`).
     pub fn check_epoch(&self, current: Option<LeaderEpoch>) -> Result<(), PartitionError> {
         compare_epochs(current, self.leader()?.epoch)
     }
@@ -457,8 +467,10 @@ impl Partition {
         self.epochs.end_of(asked, self.ends.log)
     }
 
-    /// Returns the end of leader epoch `asked` as Kafka clients expect it. This differs from [`Self::end_of_epoch`],
-    /// which followers use, only if `asked` is older or newer than all known epochs.
+    /// Returns the end of a leader epoch as Kafka clients expect it. It differs from [`Self::end_of_epoch`] in two
+    /// cases:
+    /// - An epoch newer than all known epochs yields `None`.
+    /// - An epoch older than all known epochs ends where the oldest known epoch begins.
     pub fn end_of_epoch_for_client(&self, asked: LeaderEpoch) -> Option<EpochEnd> {
         self.epochs.end_for_client(asked, self.ends.log)
     }

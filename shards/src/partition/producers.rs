@@ -26,8 +26,9 @@ pub const EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of producers tracked per partition, at about 200 bytes each. When the limit is exceeded, the producer
 /// that has been idle the longest is evicted.
 pub const PRODUCERS_MAX: usize = 10_000;
-/// Capacity of the undo log, in batches. An entry takes about 120 bytes. If a truncation removes more batches than
-/// this, the partition may forget a producer's recent batches, and keep only its next expected sequence number.
+/// Maximum number of batches whose effect on the idempotent producer state can be undone, at about 120 bytes each.
+///
+/// After a longer truncation, the partition may know only a producer's next sequence number, not its recent batches.
 pub const UNDO_MAX: usize = 1_024;
 
 /// The granularity of idle times. It is coarse so that a busy producer's entry in the `by_idleness` index is not
@@ -71,8 +72,8 @@ struct Undo {
 struct Producer {
     epoch: ProducerEpoch,
     noted: Instant,
-    /// The producer's last batches, oldest first. Only the first
-    /// `kept` elements are valid. There is always at least one.
+    /// The producer's most recent batches, in log order. Only `batches[..kept]` is valid, and that slice is never
+    /// empty.
     batches: [Kept; BATCHES_KEPT],
     kept: usize,
 }
@@ -135,9 +136,11 @@ impl Producers {
         if batch.base_sequence == expected { Ok(Check::New) } else { Err(PartitionError::OutOfOrderSequence) }
     }
 
-    /// Registers a batch that is in the log at `base_offset`, without checking it again. The batch may come from a
-    /// producer (after [`Self::check`]), from the leader, or from recovery. `settled` is the offset below which the log
-    /// can no longer be truncated. Undo entries below it are dropped.
+    /// Updates the producer state for a batch that is in the log at `base_offset`. Unlike [`Self::check`], this does
+    /// not validate the batch.
+    ///
+    /// The previous state is saved, so that a truncation can restore it. `settled` is the lowest offset that may still
+    /// be truncated; saved states below it are discarded.
     pub fn record(&mut self, now: Instant, header: &BatchHeader, base_offset: Offset, settled: Offset) {
         let Some((BatchProducer { id, epoch, base_sequence }, last)) =
             header.producer.zip(header.last_sequence())
@@ -197,8 +200,8 @@ impl Producers {
         self.by_id.iter().map(|(&id, producer)| producer.state(id)).collect()
     }
 
-    /// Returns the undo log for a checkpoint: the producer state before each batch at or after `settled`, in offset
-    /// order. Batches before `settled` cannot be truncated any more.
+    /// Returns the saved producer states that a checkpoint needs to undo truncated batches, in offset order. `settled`
+    /// is the lowest offset that may still be truncated.
     pub fn superseded(&self, settled: Offset) -> Vec<Superseded> {
         let superseded = |undo: &Undo| Superseded {
             id: undo.id,
@@ -229,13 +232,12 @@ impl Producers {
         producers
     }
 
-    /// Undoes the batches at or after `end`, the new end of the log. Producers that have no batch before `end` are
+    /// Rolls the producer state back after the log was truncated to `end`. Producers with no batch left in the log are
     /// forgotten.
     ///
-    /// If the truncation removes more batches than the undo log holds, a producer's earlier state may be lost. Only the
-    /// producer's last batches (at most `BATCHES_KEPT`) are then known. If all of them were removed, the producer must
-    /// resend the oldest of them first, or there would be a gap in the sequence numbers. Batches older than that one
-    /// are no longer in flight.
+    /// A truncation of more than [`UNDO_MAX`] batches may remove every batch that is remembered for a producer. The
+    /// producer must then resume at the oldest of those batches, because a later one would leave a sequence gap. It
+    /// cannot retry anything older, because it has at most `BATCHES_KEPT` batches in flight.
     pub fn cut(&mut self, end: Offset) {
         while let Some(undo) = self.undo.pop_back() {
             if undo.base_offset < end {
@@ -260,8 +262,8 @@ impl Producers {
         });
     }
 
-    /// Restores the state that a producer had before a truncated batch. A producer that has since expired or been
-    /// evicted is not restored.
+    /// Undoes the effect of one batch on its producer's state. Does nothing if the producer has expired or been
+    /// evicted.
     fn put_back(&mut self, undo: Undo) {
         let Some(known) = self.by_id.get_mut(&undo.id) else { return };
         match undo.before {
@@ -342,8 +344,10 @@ impl Producer {
 }
 
 impl Kept {
-    /// Returns a placeholder for a producer's last batch, so that `next` becomes the next expected sequence number. No
-    /// real batch is ever treated as a duplicate of the placeholder.
+    /// Returns a placeholder that records only a producer's next expected sequence number. It stands in for remembered
+    /// batches that were all truncated, and never matches a retried batch.
+    ///
+    /// A later truncation treats the placeholder like a batch at `base_offset`.
     fn none_before(next: Sequence, base_offset: Offset) -> Self {
         Self { first: next, last: before(next), base_offset }
     }

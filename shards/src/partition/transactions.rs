@@ -1,10 +1,11 @@
 //! Computes a replica's last stable offset, and decides which transactional batches and markers a leader accepts. This
 //! module does no I/O.
 //!
-//! A batch may open a transaction only after verification: the coordinator must confirm that the partition belongs to
-//! the transaction. This ensures that the coordinator knows every open transaction, and will end it with a commit or
-//! abort marker. Verifications and marker requests are valid for one leader epoch only. Within that epoch, they are
-//! ordered by logical timestamps ([`Stamp`]).
+//! A batch may open a transaction only after the coordinator confirms that the partition belongs to the transaction.
+//! The coordinator thus knows every open transaction, and will end it with a commit or abort marker.
+//!
+//! The coordinator's messages are valid for one leader epoch only. They carry logical timestamps ([`Stamp`]), so that a
+//! delayed message cannot reopen an ended transaction or end the next one.
 
 use std::collections::BTreeMap;
 
@@ -82,11 +83,10 @@ impl Partition {
             && !self.is_fenced(producer)
     }
 
-    /// Registers a batch that waits for the coordinator's verification, so that later batches cannot overtake it.
+    /// Requires an unknown producer to start at sequence 0. Call this when `batch` must wait for the coordinator's
+    /// verification. Otherwise, if `batch` fails, the producer's next batch could be accepted out of order.
     ///
-    /// Normally an unknown producer may begin at any sequence number. So if its first batch failed, a later batch could
-    /// be accepted out of order. To prevent this, the leader requires the producer to begin at sequence 0 if `batch`
-    /// has sequence 0 or `begins_at_zero` is set (KIP-890).
+    /// Applies only if `batch` has sequence 0 or `begins_at_zero` is set (KIP-890).
     pub fn on_unverified(&mut self, batch: BatchProducer, begins_at_zero: bool) {
         if let Role::Leader(leader) = &mut self.role
             && (begins_at_zero || batch.base_sequence.0 == 0)
@@ -108,9 +108,10 @@ impl Partition {
     /// Checks a new batch against its producer's transaction.
     ///
     /// # Errors
-    /// [`PartitionError::InvalidProducerEpoch`] if a marker has fenced the producer,
-    /// [`PartitionError::OutOfOrderSequence`] if a new producer must begin at sequence 0 and this batch does not, and
-    /// [`PartitionError::NotInTransaction`] if the batch neither continues the open transaction nor may open one.
+    /// - [`PartitionError::InvalidProducerEpoch`] if a commit or abort marker has fenced the producer
+    /// - [`PartitionError::OutOfOrderSequence`] if a new producer must begin at sequence 0 and this batch does not
+    /// - [`PartitionError::NotInTransaction`] if the batch is not part of the producer's open transaction, or would
+    ///   open a transaction that the coordinator has not verified
     #[inline]
     pub fn check_transaction(&self, header: &BatchHeader) -> Result<(), PartitionError> {
         let open = header.producer.and_then(|producer| self.open_transaction(producer.id));
@@ -126,8 +127,10 @@ impl Partition {
         }
     }
 
-    /// Returns the logical timestamp of the producer's last transaction marker. If an earlier leader wrote the marker,
-    /// only the coordinator epoch is known, and the stamp's `serial` is 0.
+    /// Returns the coordinator's logical timestamp for the producer's last commit or abort marker.
+    ///
+    /// The log does not store the timestamp's `serial`. That field is 0 unless the marker was appended in the current
+    /// leader epoch.
     fn last_stamp(&self, id: ProducerId) -> Stamp {
         let own = self.leader().ok().and_then(|leader| leader.marked.get(&id).copied());
         let stored =
@@ -135,9 +138,11 @@ impl Partition {
         own.or(stored).unwrap_or_default()
     }
 
-    /// Allows `producer` to open a transaction that the coordinator has verified. The verification must have been
-    /// requested in the current leader epoch. Returns `false` and does nothing if the verification is stale: its
-    /// `stamp` is no newer than the stamp of the producer's last marker.
+    /// Allows `producer` to open a transaction on this partition, as confirmed by the coordinator at logical time
+    /// `stamp`.
+    ///
+    /// Returns whether the confirmation is newer than the producer's last commit or abort marker. A stale confirmation
+    /// is ignored. The caller must have requested the confirmation in the current leader epoch.
     pub fn on_verified(&mut self, producer: Producer, stamp: Stamp) -> bool {
         let is_current = stamp > self.last_stamp(producer.id);
         if is_current && let Role::Leader(leader) = &mut self.role {
@@ -146,7 +151,8 @@ impl Partition {
         is_current
     }
 
-    /// Returns the commit or abort marker that `ending` requests, or `None` if the log already has that marker.
+    /// Returns the commit or abort marker to write for a request to end a transaction. Returns `None` if the log
+    /// already has that marker.
     ///
     /// # Errors
     /// Fails if the coordinator is fenced, or if an operator aborts a transaction that is not open.
@@ -169,7 +175,8 @@ impl Partition {
         }
     }
 
-    /// Updates the leader's state after it has appended the marker for `ending`.
+    /// Records that the leader has appended a commit or abort marker. The producer's next transaction needs a new
+    /// verification.
     pub fn on_marked(&mut self, ending: Ending) {
         let (Role::Leader(leader), Some(ledger)) = (&mut self.role, &self.ledger) else { return };
         let (Ending::Decided(producer, ..) | Ending::Forced(producer)) = ending;

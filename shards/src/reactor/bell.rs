@@ -30,8 +30,8 @@ impl Bell {
         Self { asleep: AtomicBool::new(false) }
     }
 
-    /// Returns whether the calling sender must wake the receiver. A sender calls this after a batch
-    /// of pushes. If several senders do so while the receiver sleeps, only one of them gets `true`.
+    /// Returns whether the caller must wake the receiving core. Call this after queueing messages for that core. Only
+    /// one sender gets `true` per sleep.
     #[must_use = "a sleeping receiver has to be woken"]
     pub fn knock(&self) -> bool {
         fence(Ordering::SeqCst);

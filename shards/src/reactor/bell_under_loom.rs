@@ -19,6 +19,8 @@ use sync::Ordering;
 
 struct Core {
     bell: Bell,
+    // One slot per message. A slot is written only once, just as a real ring never repeats a position number.
+    // The tests cannot reuse a slot, because loom does not order a plain store after an earlier atomic swap.
     slots: [AtomicUsize; 2],
     wakes: AtomicUsize,
 }
@@ -39,9 +41,7 @@ impl Core {
         }
     }
 
-    /// Returns how many messages the receiver sees. Each message sets one element of `slots`. A slot is written only
-    /// once, just as a real ring never repeats a position number. The tests cannot reuse a slot, because loom does not
-    /// order a plain store after an earlier atomic swap.
+    /// Returns how many messages the receiver sees.
     fn came(&self) -> usize {
         self.slots.iter().map(|s| s.load(Ordering::Acquire)).sum()
     }

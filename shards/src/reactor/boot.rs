@@ -69,7 +69,7 @@ pub struct ShardSetup<M> {
     pub make: Box<dyn FnOnce() -> M + Send>,
 }
 
-/// Selects the executor, if any, on which each shard runs.
+/// Selects whether each shard runs directly on a thread or as a task on a glommio async executor.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum Executors {
@@ -107,9 +107,10 @@ impl Executors {
 /// An address on which a shard accepts connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Listen {
-    /// An address that several shards share (SO_REUSEPORT). The kernel spreads connections over these shards. With port
-    /// 0, they all get the same free port. If a shard lists several addresses with port 0, each address gets a
-    /// different port.
+    /// An address that several shards share (SO_REUSEPORT). The kernel spreads connections over these shards.
+    ///
+    /// Each entry with port 0 in a shard's list gets its own free port. The corresponding entries of the other shards
+    /// share that port.
     Shared(SocketAddr),
     /// An address that only this shard uses. With port 0, the shard gets a free port of its own.
     Own(SocketAddr),
@@ -124,9 +125,9 @@ pub struct Shards<F: Front> {
     /// The addresses on which each shard listens, indexed by shard. They are in the order
     /// of [`ShardSetup::listen`], and port 0 is replaced by the port that was bound.
     pub addresses: Vec<Vec<SocketAddr>>,
-    /// The eventfd that the control core sleeps on. When it becomes readable, the control core must:
-    /// 1. call `Doorbell::up` and `Doorbell::drain`
-    /// 2. check all links for messages, and call [`Self::try_exit`]
+    /// The eventfd through which shards wake the control core. When it becomes readable, the control core must:
+    /// 1. mark itself awake with `Doorbell::up`, and reset the eventfd with `Doorbell::drain`
+    /// 2. read each shard's messages from `links`, and collect ended shards with [`Self::try_exit`]
     /// 3. call [`Self::may_sleep`] before it sleeps again
     pub doorbell: Arc<Doorbell>,
     exits: Exits,
@@ -137,7 +138,7 @@ pub struct Shards<F: Front> {
 /// embedding program's executors.
 struct Exits {
     channel: mpsc::Receiver<(ShardId, ShardExit)>,
-    /// The shards to cancel when this `Exits` is dropped.
+    /// Handles to the shards that are ended at once, without flushing, when this value is dropped.
     tied: Vec<Gate>,
 }
 
@@ -189,8 +190,8 @@ impl<F: Front> ControlLink<F> {
 }
 
 impl<F: Front> Shards<F> {
-    /// Whether the control core may sleep on its eventfd. Returns `false` if a message is waiting on any link. The
-    /// caller must then check all links again.
+    /// Whether the control core may go to sleep. Returns `false` if a message from a shard is waiting, which the caller
+    /// must read first.
     #[must_use = "sleeping without leave loses wake-ups"]
     pub fn may_sleep(&self) -> bool {
         self.doorbell.may_sleep(|| self.links.iter().all(ControlLink::is_empty))
@@ -377,9 +378,10 @@ fn connect<F: Front>(doorbells: &[Arc<Doorbell>], control: &Arc<Doorbell>) -> En
     (mails, links)
 }
 
-/// Returns how many messages fit in the ring from one shard to another. Each ordered pair of shards has its own ring.
-/// To limit their total memory, the rings are smaller if there are many shards. While a ring is full, the sender queues
-/// its messages.
+/// Returns the capacity of each shard-to-shard message queue, in messages.
+///
+/// Each ordered pair of shards has its own queue. With many shards the queues are smaller, to limit their total memory.
+/// While a queue is full, the sender buffers further messages.
 fn mail_slots(shards: usize) -> usize {
     (4096 / shards).clamp(64, 1024)
 }

@@ -1,8 +1,8 @@
-//! The control core hands a shard's driver two things: messages, and connections to shards of other nodes.
+//! The messages that the control core sends to a shard's I/O driver, including the handover of sockets.
 //!
 //! The control core sets up all connections between shards, over the single node-to-node port. It resolves host names,
-//! opens or accepts the connection, and authenticates both ends. Then it hands the socket to the shard, which becomes
-//! the sole owner. So a shard never waits for name resolution and never talks to an unauthenticated peer.
+//! opens or accepts the connection, and authenticates both ends. Then the shard becomes the socket's sole owner. So a
+//! shard never waits for name resolution and never talks to an unauthenticated peer.
 
 use std::fmt;
 use std::os::fd::OwnedFd;
@@ -13,7 +13,7 @@ use crate::front::Front;
 use crate::ids::{NodeId, RegistrationEpoch, ShardId};
 use crate::mail::FromControl;
 
-/// A message from the control core to a shard that serves the client protocol `F`.
+/// A control message for a shard's state machine. `F` is the shard's client protocol handler.
 pub type ToShard<F> = FromControl<<F as Front>::View, <F as Front>::Reply>;
 
 /// A message from the control core to a shard's driver. Messages arrive in order.
@@ -22,17 +22,17 @@ pub enum ToDriver<F: Front> {
     Control(ToShard<F>),
     /// An authenticated peer connection that the driver takes over.
     Adopt(Adopted),
-    /// An authenticated peer connection that the driver takes over, starting with a TLS handshake.
+    /// Like `Adopt`, but the driver runs a TLS handshake on the connection before using it.
     AdoptTls(Adopted, Tls),
-    /// An authenticated connection on which another node acts as a client. The connection's listener index is
-    /// [`crate::ids::ConnId::NODES`].
+    /// An authenticated connection from another node, which the shard serves like a client connection. It counts as
+    /// accepted on the reserved listener [`crate::ids::ConnId::NODES`].
     AdoptClient {
         /// The stream socket. From now on, only the shard reads and writes it.
         socket: OwnedFd,
         /// The settings for a TLS handshake that the driver runs first, or `None` for a connection without TLS.
         tls: Option<Tls>,
     },
-    /// New TLS settings of a listener, see [`Front::has_tls`].
+    /// Sets or replaces the TLS settings of a client listener. [`Front::has_tls`] says which listeners need them.
     SetTls {
         /// The index of the listener.
         listener: u8,

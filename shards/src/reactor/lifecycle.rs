@@ -96,7 +96,7 @@ pub enum StartError {
         "shard {shard} was dropped before it ran: a program that hosts shards has to await `run` for each of them"
     )]
     NotRun {
-        /// The shard that was dropped.
+        /// The shard that the embedding program never ran.
         shard: ShardId,
     },
 }

@@ -28,7 +28,7 @@ pub struct Doorbell {
 }
 
 impl Doorbell {
-    /// Creates the doorbell of a core that is awake.
+    /// Creates an eventfd-based wake-up signal for one core. The core is initially marked as awake.
     ///
     /// # Errors
     ///
@@ -52,7 +52,7 @@ impl Doorbell {
         self.bell.knock()
     }
 
-    /// Wakes the receiver, whether it sleeps or not.
+    /// Signals the receiver's eventfd, without first checking whether the receiver is asleep.
     pub fn wake(&self) {
         match rustix::io::write(&self.eventfd, &1_u64.to_ne_bytes()) {
             // EAGAIN: the counter is full, so the eventfd is readable already.

@@ -49,7 +49,7 @@ enum Message {
 pub(super) enum FromOutside {
     Mail(ShardMail),
     Observe(OnObserved),
-    /// A request to wake the shard's in-process session, see `Gate::knock`.
+    /// The program that embeds the engine has work for the shard.
     Knock,
     /// The shard has to end at once, as in a crash.
     Cancel,
@@ -60,8 +60,7 @@ struct Door {
     doorbell: Arc<Doorbell>,
     last: AtomicU64,
     has_ended: AtomicBool,
-    /// The callbacks of all in-process clients. They are kept here so that each client can be notified when the shard
-    /// ends.
+    /// The callbacks of all in-process clients, used to notify them when the shard ends.
     inside: Mutex<Vec<Weak<dyn Answers>>>,
 }
 
@@ -98,8 +97,8 @@ impl Gate {
         visitor
     }
 
-    /// Wakes the shard's in-process session, through which the embedding program acts as a client. The session receives
-    /// an empty request frame. See [`Front::has_inside`](crate::front::Front::has_inside).
+    /// Tells the shard that the embedding program has work for it. The shard's protocol handler receives this wake-up
+    /// as an empty frame; see [`Front::has_inside`](crate::front::Front::has_inside).
     pub fn knock(&self) {
         self.0.messages.push(Message::Knock);
         self.0.doorbell.ring();
@@ -203,8 +202,8 @@ impl Visitors {
         }
     }
 
-    /// Passes an operation's result to the `Visitor` that submitted the operation. `mail` is an answer addressed to
-    /// [`OUTSIDE`]. The result is discarded if the visitor has been dropped.
+    /// Delivers an answer to the in-process client that sent the request. The answer is discarded if that client is
+    /// gone.
     pub fn answer(&self, mail: ShardMail) {
         let ShardMail::Answer { conn, token, answer } = mail else {
             unreachable!("visitors are asked nothing")

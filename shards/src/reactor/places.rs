@@ -7,12 +7,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
-/// The base size of the reserve: the file descriptors set aside for uses other than clients and segments. Each shard
-/// adds twice [`BACKLOG_MAX`] to the reserve, and the total is capped at a quarter of the open file limit.
+/// The base number of file descriptors to reserve for uses other than clients and segments.
+///
+/// Each shard adds twice [`BACKLOG_MAX`] to the reserve. The total is capped at a quarter of the open file limit.
 const RESERVED_MAX: usize = 4096;
 /// The number of segments and indexes that a shard may always keep open, however low the limit on open files is.
 const FILES_MIN: usize = 16;
-/// The accept backlog of a shard, in connections, if there are enough descriptors.
+/// Maximum accept backlog of a shard, in connections. A low open file limit reduces the backlog.
 const BACKLOG_MAX: usize = 4096;
 
 /// How the process's file descriptors are divided.
@@ -21,17 +22,16 @@ pub(super) struct Shares {
     /// The number of segments and indexes that each shard may keep open.
     pub files_of_shard: usize,
     pub clients: usize,
-    /// The accept backlog of each shard, in connections.
+    /// The accept backlog of each shard, in connections. It is at least 16.
     ///
-    /// The kernel may deliver a whole backlog at once, and even a refused connection briefly holds a descriptor. Such a
-    /// burst must fit in the reserve: the descriptors set aside for uses other than clients and segments. All backlogs
-    /// together are therefore limited to half of the reserve, but each backlog is at least 16.
+    /// The kernel may deliver a whole backlog at once, and even a refused connection briefly holds a file descriptor.
+    /// So half of the reserved descriptors are split among the shards' backlogs.
     pub backlog: usize,
 }
 
 impl Shares {
-    /// Splits the process's `limit` of file descriptors between clients and everything else. `files` is the number
-    /// of segments and indexes that all shards together are configured to keep open.
+    /// Divides the process's open file limit between clients, log files and a reserve. `files` is the configured number
+    /// of open segments and indexes, summed over all shards.
     pub fn of(limit: usize, shards: usize, files: usize) -> Self {
         let files_of_shard = (limit / 4 / shards).max(FILES_MIN);
         let files = files.min(files_of_shard.saturating_mul(shards));

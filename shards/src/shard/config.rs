@@ -23,11 +23,11 @@ impl Default for ShardMemory {
 /// Limits and delays of a shard's replication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicationConfig {
-    /// A follower leaves the ISR once more than this time has passed since it was last caught up.
+    /// How long a follower may go without catching up before it leaves the ISR.
     ///
     /// The default is below Kafka's 30 s, so that an unresponsive follower leaves the ISR before produce requests reach
-    /// their 30 s timeout. A lower value is safe here because the leader pushes records instead of waiting for fetches.
-    /// It therefore notices a stopped follower sooner.
+    /// their 30 s timeout. A lower value is safe because the leader pushes records, and so notices a stopped follower
+    /// sooner.
     pub lag_max: Duration,
     /// The flow-control credit of one replication stream: how many record bytes a leader may have in flight to this
     /// shard. As long as any credit is left, the leader may send a whole batch, even if the batch exceeds the credit.
@@ -37,20 +37,22 @@ pub struct ReplicationConfig {
     pub unsent_bytes_max: usize,
     /// The round-robin quantum: the record bytes sent for one partition before the next partition is served.
     pub turn_bytes: usize,
-    /// The per-stream limit on in-flight bytes of catch-up records, meaning records sent to followers outside the ISR.
-    /// A record is in flight until the follower acknowledges it: on receipt, or after a flush under
-    /// `Durability::Fsync`.
+    /// Maximum number of unacknowledged bytes sent to replicas outside the ISR, per replication connection. Under
+    /// `Durability::Fsync`, bytes count until the follower has flushed them. One send uses at most a quarter of the
+    /// limit, unless a single batch is larger.
     ///
-    /// The limit protects produce latency, because new records queue behind catch-up records in a follower's journal.
-    /// - At the limit, each follower outside the ISR is still sent records now and then, so that it does not starve.
-    /// - One catch-up send is capped at a quarter of the limit, and at `turn_bytes`.
-    /// - If a follower's lag does not shrink, the limit for that follower grows up to sixteenfold.
+    /// The limit protects produce latency, because new records queue behind these bytes in the follower's journal.
+    ///
+    /// To prevent starvation, an occasional send ignores the limit. The limit also grows up to 16-fold for a replica
+    /// whose lag does not shrink.
     pub catch_up_in_flight_max: usize,
-    /// Maximum number of concurrent segment reads per stream. At the limit, followers outside the ISR must wait.
+    /// Maximum number of concurrent segment reads per replication connection. The limit delays only followers outside
+    /// the ISR.
     pub reads_in_flight_max: usize,
-    /// The shard-wide rate limit on record bytes sent to followers outside the ISR. `None` means no fixed rate: these
-    /// followers get the capacity that in-sync followers leave unused, and a follower gets more if its lag does not
-    /// shrink.
+    /// The shard-wide rate limit for sending records to followers outside the ISR, in bytes per second.
+    ///
+    /// With `None`, the rate adapts. In-sync followers are served first, and the other followers share the remaining
+    /// capacity. A follower's share is raised if its lag does not shrink.
     pub catch_up_bytes_per_second: Option<u64>,
     /// How long a leader may delay a high watermark update, so that the update can be sent along with records.
     pub watermark_delay: Duration,

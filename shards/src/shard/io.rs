@@ -52,7 +52,7 @@ pub enum ClientInput {
     Sent {
         /// The connection on which the bytes were sent.
         conn: ConnId,
-        /// The number of bytes accepted since the connection's previous `Sent`.
+        /// The number of bytes that the kernel has accepted since the previous `Sent` event for this connection.
         bytes: usize,
     },
     /// The connection has closed. This is its last event, and is delivered exactly once for each `Opened`.
@@ -95,7 +95,7 @@ pub enum PeerInput {
     Sent {
         /// The connection on which the bytes were sent.
         conn: ConnId,
-        /// The number of bytes accepted since the connection's previous `Sent`.
+        /// The number of bytes that the kernel has newly accepted. This is not a running total.
         bytes: usize,
     },
     /// The connection has closed. This is its last event, and is delivered exactly once for each `Opened`.
@@ -145,7 +145,7 @@ pub enum Output<F: Front> {
     LimitFrames {
         /// The client's connection.
         conn: ConnId,
-        /// The limit in bytes; `None` restores the node's limit.
+        /// The maximum frame length in bytes. `None` restores the node-wide maximum.
         bytes_max: Option<u32>,
     },
     /// Closes the connection. If `flush` is set, queued bytes are written first.

@@ -47,9 +47,10 @@ pub trait Machine {
     /// The client protocol that the state machine serves.
     type Front: Front;
 
-    /// Tells the state machine the wall-clock time. `wall_ms` (Unix time in ms) and the monotonic time `now` are the
-    /// same moment. A driver calls this before the first input. Because the wall clock can jump, the driver repeats the
-    /// call at least every [`WALL_CLOCK_EVERY`].
+    /// Tells the state machine that the monotonic time `now` corresponds to the Unix time `wall_ms`.
+    ///
+    /// A driver calls this before the first input. It repeats the call at intervals of at most [`WALL_CLOCK_EVERY`],
+    /// because the wall clock can jump.
     fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
         let _ = (now, wall_ms);
     }
@@ -133,7 +134,8 @@ const CONTROL: ConnId = ConnId(u64::MAX);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
     Session(ConnId, Token),
-    /// A client has waited too long for the node to become ready. The shard now closes that client's connection.
+    /// The deadline for a client that connected before the node was ready. If the node is still not ready, the shard
+    /// closes the connection.
     Early,
     /// The shutdown deadline has passed. The shard now closes all remaining connections.
     Stop,
@@ -166,8 +168,8 @@ enum Stop {
     Done,
 }
 
-/// A wrapper that implements `Topics` on top of the client protocol's view of the metadata. Through it, code can look
-/// up topic names and partition owners without knowing the protocol.
+/// Wraps a cluster metadata snapshot to implement the `Topics` lookups, so that callers need not know the snapshot's
+/// type.
 struct Seen<F: Front>(F::View);
 
 impl<F: Front> Topics for Seen<F> {
@@ -199,7 +201,7 @@ impl<F: Front> Shard<F> {
         }
     }
 
-    /// Returns this shard with limits on the memory that its connections use.
+    /// Sets the limits on the memory that this shard's connections use.
     #[must_use]
     pub fn within(self, memory: ShardMemory) -> Self {
         Self { memory, ..self }

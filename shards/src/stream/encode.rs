@@ -10,12 +10,11 @@ use crate::ids::{LeaderEpoch, ShardId};
 /// Collects messages into one frame. Record bytes are not copied.
 #[derive(Debug, Default)]
 pub struct Encoder {
-    /// The completed parts of the frame. `parts[0]` is an empty placeholder, which `take` replaces with `self.first`.
+    /// The frame's immutable buffers, in order. Index 0 is a placeholder for the buffer in `first`.
     parts: Vec<Bytes>,
-    /// The first part of a multi-part frame. This part starts with the length field, so it stays mutable until the
-    /// frame is complete.
+    /// The first buffer of a multi-buffer frame. It stays mutable so that the frame's length can be filled in last.
     first: Option<BytesMut>,
-    /// The part that the next message is written to.
+    /// The buffer at the end of the frame, to which the next message is written.
     open: BytesMut,
     /// Size of the frame's body so far, in bytes.
     len: usize,

@@ -13,8 +13,7 @@ use super::{Aborted, Outcome, Producer};
 use crate::batch::{BatchHeader, parse_header};
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 
-/// Maximum number of producers in `Ledger::fences`. At this limit, the ledger evicts half of the producers: those whose
-/// last markers are oldest.
+/// Maximum number of producers whose epochs the ledger remembers for fencing. At the limit, the older half is evicted.
 pub(crate) const FENCES_MAX: usize = 10_000;
 
 /// The effect of one transactional batch on a [`Ledger`].
@@ -45,7 +44,7 @@ pub(crate) struct Begun {
     pub first: Offset,
 }
 
-/// The producer epoch, coordinator epoch and timestamp of a producer's last marker.
+/// What the ledger remembers of a producer's last commit or abort marker, in order to fence older epochs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Fence {
     pub epoch: ProducerEpoch,
@@ -60,21 +59,25 @@ pub struct Ledger {
     open: BTreeMap<ProducerId, Begun>,
     /// The first offset of each transaction in `open`.
     firsts: BTreeSet<Offset>,
-    /// Ended transactions whose markers could still be truncated, ordered by marker offset. Each entry is
-    /// `((producer id, marker offset), start of the transaction)`.
+    /// Recently ended transactions, kept so that a log truncation can reopen them. Each is identified by its producer
+    /// and the offset of its commit or abort marker. Sorted by that offset.
     pub(crate) ended: VecDeque<((ProducerId, Offset), Begun)>,
     /// The aborted transactions, by producer and marker offset.
     pub(crate) aborted: BTreeMap<(ProducerId, Offset), Begun>,
-    /// Transactions that ended below this offset have been removed from `aborted`, because their records are deleted.
+    /// The offset below which aborted transactions are no longer tracked. The transactions that ended below it have no
+    /// records left in the log.
     pub(crate) forgotten: Offset,
-    /// The epochs from each producer's last marker, used for fencing. Truncation does not roll these epochs back,
-    /// because the coordinator persisted them before it sent the marker.
+    /// Each producer's epoch and coordinator epoch, from its last commit or abort marker. Used for fencing.
+    ///
+    /// Truncation does not roll the epochs back, because the coordinator persisted them before it sent the marker.
     pub(crate) fences: BTreeMap<ProducerId, Fence>,
 }
 
 impl Ledger {
-    /// Applies the log's next transactional batch to the ledger. Only an unclean election can truncate the log below
-    /// the offset `settled`, so markers below that offset are treated as final.
+    /// Applies the log's next transactional batch to the ledger.
+    ///
+    /// `settled` is the offset below which only an unclean election can truncate the log. The ledger discards what it
+    /// would need to undo commits below that offset.
     pub fn record(&mut self, entry: Entry, settled: Offset) {
         let Entry { producer: Producer { id, epoch }, base, timestamp_ms, marker } = entry;
         let Some(TxnMarker { outcome, coordinator_epoch }) = marker else {
@@ -138,11 +141,11 @@ impl Ledger {
         found.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Rolls the ledger back after the log was truncated to `end`.
+    /// Rolls the ledger back after the log was truncated to `end`. A transaction that loses its commit or abort marker
+    /// becomes open again.
     ///
-    /// The truncation may remove a commit marker that `Self::record` has already treated as final. Such a transaction
-    /// is not reopened, and its remaining records stay readable. This is safe, because a coordinator never reverses a
-    /// commit.
+    /// Exception: a commit that is too old for the ledger to remember stays in effect. This is safe, because a
+    /// coordinator never reverses a commit.
     pub fn cut(&mut self, end: Offset) {
         self.open.retain(|_, begun| begun.first < end);
         self.firsts.retain(|first| *first < end);

@@ -9,7 +9,7 @@ use super::{Outcome, Producer};
 use crate::batch::{Attributes, BatchHeader, BatchProducer, BatchWriter, HEADER_BYTES, Records};
 use crate::ids::LeaderEpoch;
 
-/// The content of a marker's record.
+/// The content of a transaction marker: the control record that commits or aborts a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TxnMarker {
     /// How the transaction ends.

@@ -28,22 +28,24 @@ pub struct Producer {
 pub enum Outcome {
     /// `read_committed` consumers skip the records.
     Abort,
-    /// All consumers get the records.
+    /// The transaction is committed, so its records are visible to `read_committed` consumers too.
     Commit,
 }
 
-/// A logical timestamp that orders one producer's markers and verifications, even across coordinator changes. A
-/// verification is the coordinator's confirmation that a partition belongs to the producer's ongoing transaction.
+/// A logical timestamp that the transaction coordinator puts on its messages to partition leaders. The order holds
+/// across coordinator changes.
 ///
-/// A leader keeps the stamp of each producer's last marker, and ignores any verification or marker whose stamp is not
-/// newer. A delayed verification therefore cannot reopen an ended transaction, and a delayed marker cannot end the next
-/// transaction.
+/// A leader ignores any message that is not newer than the producer's last commit or abort marker. This prevents two
+/// errors:
+///
+/// - A delayed confirmation that the partition is in a transaction reopens that transaction after its end.
+/// - A delayed marker of one transaction ends the producer's next transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Stamp {
-    /// The leader epoch of the `__transaction_state` partition that the coordinator leads.
+    /// The transaction coordinator's epoch, which is the leader epoch of its `__transaction_state` partition.
     pub coordinator_epoch: LeaderEpoch,
-    /// The stamp's sequence number within the coordinator epoch, starting at 1.
+    /// The coordinator's sequence number for this stamp. It starts at 1 in each coordinator epoch.
     pub serial: u64,
 }
 
@@ -71,12 +73,12 @@ pub struct Verification {
     pub partition: PartitionId,
 }
 
-/// Transactional records or a transaction marker. The node's own control plane writes them; they do not come from a
-/// produce request.
+/// A transactional write that comes from the node itself instead of a produce request. Examples are a group's
+/// transactional offset commit, and the marker that ends a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Write {
-    /// A record batch without sequence numbers, such as a group's transactional offset commits. The `Stamp` was issued
-    /// by the transaction coordinator when it verified the transaction.
+    /// A record batch without producer sequence numbers, such as a group's offset commits. The `Stamp` tells when the
+    /// coordinator verified the transaction, so that a delayed batch cannot reopen an ended transaction.
     Records(Stamp, Bytes),
     /// A transaction marker, which commits or aborts the transaction.
     End(Ending),

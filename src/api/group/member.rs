@@ -78,8 +78,10 @@ pub(super) struct Member {
 enum Refused {
     /// The coordinator has moved or is unavailable.
     Elsewhere,
-    /// The request can be retried later. Either the member epoch is stale, or an open transaction may still change the
-    /// committed offsets.
+    /// The request can be retried soon. Either:
+    ///
+    /// - The member epoch is stale. The next heartbeat fetches the current epoch.
+    /// - An offset fetch found offsets that an open transaction may still change.
     Behind,
     /// The member was fenced or is unknown to the coordinator.
     Gone,

@@ -37,7 +37,7 @@ impl Membership {
         self.target = target.unwrap_or_else(|| std::mem::take(&mut self.target));
     }
 
-    /// Returns what the program has to do next, if anything.
+    /// Returns the partitions that the application must release or take over next, if any. Releases come first.
     pub fn next(&mut self) -> Option<Step> {
         if !self.leaving.is_empty() {
             return None;
@@ -55,10 +55,10 @@ impl Membership {
         Some(Step::Take(new))
     }
 
-    /// Undoes a [`Step::Take`], so that [`Self::next`] returns the same step again.
+    /// Undoes a `Step::Take`, so that [`Self::next`] offers the partitions again.
     ///
-    /// Call this only right after a heartbeat. It clears `is_news`, which is correct only if the coordinator already
-    /// knows which partitions the member owns.
+    /// Call this only right after a heartbeat. Otherwise an earlier ownership change might never be reported to the
+    /// coordinator, because this method cancels the pending report.
     pub fn put_off(&mut self, partitions: &[u32]) {
         self.owned.retain(|partition| !partitions.contains(partition));
         self.is_news = false;

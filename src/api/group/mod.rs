@@ -84,8 +84,7 @@ pub struct Group {
     orders: mpsc::Sender<Order>,
     news: events::UnboundedReceiver<News>,
     start: Start,
-    /// Whether the program was told of a revocation whose partitions are not released yet. The next call to `next`
-    /// releases them.
+    /// Whether the application was just handed a `Revoked` event. Its next call to `next` releases those partitions.
     gives_up: bool,
 }
 
@@ -196,7 +195,8 @@ mod tests {
     use crate::api::{Engine, Record, Topic};
     use crate::config::Config;
 
-    /// Polls a member until it owns `partitions` partitions. Returns the values that it read and committed.
+    /// Polls `group` until it owns the given number of partitions and has read at least the given number of records.
+    /// Commits the records and returns their values.
     fn read_until(
         group: &mut Group,
         has: &mut BTreeSet<u32>,

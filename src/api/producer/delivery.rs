@@ -64,8 +64,8 @@ impl Delivery {
     /// Blocks this thread until the record is acknowledged.
     ///
     /// # Errors
-    /// When the write failed. [`Error::outcome`](crate::api::Error::outcome) shows whether the record
-    /// may still be in the log.
+    /// Returns the error of a failed write. [`Error::outcome`](crate::api::Error::outcome) shows whether the record may
+    /// still be in the log.
     pub fn wait(self) -> Result<Placed> {
         block_on(self)
     }

@@ -50,8 +50,8 @@ pub(super) enum Next {
     Done(usize),
     /// The batch must be retried after a backoff.
     Again,
-    /// The batch failed, and the producer needs a new producer id because its next sequence number is now uncertain.
-    /// The value is the number of bytes freed in the producer's buffer.
+    /// The batch failed, freeing this many bytes of the producer's buffer. The next sequence number is now uncertain,
+    /// so the producer needs a new producer id.
     Lost(usize),
 }
 
@@ -114,7 +114,8 @@ impl Lane {
         self.flight.is_none() && self.filling.len() > usize::from(self.lingers_until.is_some())
     }
 
-    /// Holds the newest batch back until the deadline `until`. Returns whether the caller has to set the linger timer.
+    /// Delays sending the newest batch until the given time. Returns `true` if no linger timer is running yet, so the
+    /// caller must start one.
     pub fn linger(&mut self, until: Instant) -> bool {
         self.lingers_until = Some(until);
         !std::mem::replace(&mut self.has_alarm, true)
@@ -127,7 +128,7 @@ impl Lane {
         self.lingers_until
     }
 
-    /// Makes the newest batch ready to be sent. Returns whether the batch was lingering.
+    /// Cancels the linger delay of the newest batch. Returns `false` if there was no delay to cancel.
     pub fn end_linger(&mut self) -> bool {
         self.lingers_until.take().is_some()
     }

@@ -1,8 +1,9 @@
 //! Publishes records from any thread.
 //!
-//! All publishing threads share the batches, under one lock. A shard must not block on this lock. To deliver a
-//! response, the shard queues it and then calls `try_lock`. If that fails, the thread that holds the lock has to handle
-//! the response. Every thread therefore checks the queue after it unlocks.
+//! Publishing threads add their records to shared batches, which one lock guards. A shard needs the same lock to report
+//! the result of an append, but a shard must never block. So the shard puts the result in a queue, and processes the
+//! queue only if `try_lock` succeeds. Otherwise the lock's holder processes the queue: every thread checks it after
+//! unlocking.
 
 #![expect(clippy::disallowed_types, reason = "driver: publishing threads share the batches")]
 
@@ -263,10 +264,10 @@ struct Core {
 }
 
 impl Shared {
-    /// Calls `work` with the lock held, then handles the responses that arrived meanwhile.
+    /// Runs `work` with `self.core` locked, then handles any append results that were queued meanwhile.
     ///
-    /// Code that takes the lock directly must unlock with [`Self::release`]. Otherwise a queued response might never be
-    /// handled.
+    /// Shards never wait for this lock: they queue their results for the lock's holder. Code that locks directly must
+    /// therefore unlock with [`Self::release`], which checks the queue.
     fn with<T>(&self, work: impl FnOnce(&mut Core) -> T) -> T {
         let mut core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
         let result = work(&mut core);
@@ -346,8 +347,8 @@ impl Shared {
         })
     }
 
-    /// Releases the lock. Returns whether the caller must process the inbox, because responses are waiting or a shard
-    /// has just stopped.
+    /// Unlocks `self.core`. Returns `true` if append results are queued or a shard has just stopped. The caller must
+    /// then call `on_answers`.
     fn release(&self, mut core: MutexGuard<'_, Core>) -> bool {
         let (has_freed, is_over) = (std::mem::take(&mut core.has_freed), core.ended.is_some());
         drop(core);

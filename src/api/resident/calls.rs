@@ -47,7 +47,7 @@ impl<R: Resident> Queued<R> {
     }
 }
 
-/// The engine's handles to the application's per-core state.
+/// What the engine keeps in order to reach the application's `Resident` objects, one on each shard.
 pub(in crate::api) struct Residents<R: Resident> {
     /// The queue of calls to each shard.
     pub(super) queues: Arc<[mpsc::Sender<Queued<R>>]>,
@@ -56,7 +56,7 @@ pub(in crate::api) struct Residents<R: Resident> {
     pub(super) _saves: Arc<Saves>,
 }
 
-/// Sends calls to the [`Resident`] state on the cores of this node, from any thread.
+/// A handle for sending requests from any thread to your application's per-core objects (see [`Resident`]).
 pub struct Calls<R: Resident> {
     queues: Arc<[mpsc::Sender<Queued<R>>]>,
     site: Arc<Site>,
@@ -80,7 +80,7 @@ impl<R: Resident> Calls<R> {
         Some(Self { queues, site: Arc::clone(site) })
     }
 
-    /// Sends `call` to the application state on the core that owns the partition. One thread's calls to the same
+    /// Sends a request to your `Resident` object on the core that owns the partition. One thread's calls to the same
     /// partition arrive in order.
     ///
     /// A call fails if this node does not lead the partition, or if 65,536 calls are already waiting for that core.

@@ -1,9 +1,10 @@
-//! Runs the application's per-core state (`Resident`) on its shard. To the shard, this module is an ordinary protocol
-//! handler (`Front`). The handler's only client is the program that embeds the engine.
+//! Runs a `Resident`, the embedding application's per-core object, on a shard. To the shard, this module is an ordinary
+//! protocol handler whose only client is the application.
 //!
-//! A partition is "followed" if its log is replayed into the application state. The replay restarts in each leader
-//! epoch, and goes through the steps of [`Stage`]. Each replay has its own `Token`, which tags its operations and
-//! timers. Only one operation or timer is pending per replay.
+//! A resident can *follow* a partition that its shard leads: the log is replayed into the resident. This is unrelated
+//! to follower replicas. The replay restarts in each leader epoch, and [`Stage`] lists its steps.
+//!
+//! Each replay waits for at most one operation or timer at a time, so one `Token` identifies both.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -40,10 +41,10 @@ const RETRY: Duration = Duration::from_millis(5);
 /// Maximum number of responses passed to the application per iteration of the shard's loop. In-memory appends complete
 /// at once. Without this limit, an application that appends on every response would monopolize the core.
 pub(super) const TURN_ANSWERS_MAX: usize = 256;
-/// The token bit that marks the operations and timers of log replay. The application's own appends, reads and timers
-/// have this bit clear.
+/// Flag bit in a `Token`. It is set for the operations and timers that replay a log into the application's state. It is
+/// clear for those that the application starts itself.
 const FOLLOWED: u64 = 1 << 63;
-/// The token of the timer that resumes handling responses in the shard's next loop iteration.
+/// Id of the timer that defers excess append and read results to the shard's next loop iteration.
 const NEXT_TURN: Token = Token(FOLLOWED);
 
 /// Creates one queue of calls per shard. Returns the queues' senders, and a factory that creates each shard's `Host`.
@@ -73,12 +74,14 @@ enum Stage {
     /// The snapshot is being checked against the log. The snapshot is discarded if it includes records that have since
     /// been lost from the end of the log.
     Checking(Saved),
-    /// The high watermark is being looked up, to learn how far to replay. The application has already initialized the
-    /// partition's state in `Resident::begins`.
+    /// The replay is looking up the high watermark, which it must reach before the application gets requests.
+    /// `Resident::begins` has already been called.
     Locating,
-    /// The log is being replayed into the state. Calls are deferred until the replay reaches the offset `until`.
+    /// The replay is passing records to the application. Requests to the application wait until the replay reaches
+    /// offset `until`.
     Reading { until: Offset },
-    /// The records cannot be decoded, so the state is incomplete and calls fail.
+    /// The replay stopped at records that it cannot decode. The application's requests for this partition fail with
+    /// this error.
     Failed(Error),
 }
 
@@ -86,11 +89,12 @@ struct Followed {
     partition: Partition,
     epoch: LeaderEpoch,
     stage: Stage,
-    /// The offset of the next record to apply to the state. It is never below the latest snapshot's offset, `saved`.
+    /// The offset of the next record to pass to the application. Always `>= saved`, the offset of the application's
+    /// latest snapshot.
     next: Offset,
     saved: Offset,
-    /// The snapshot that is being written to disk. The writer drops it when done, so a strong count of zero means that
-    /// no write is pending.
+    /// Tells whether a snapshot is still being written to disk. The I/O thread owns the snapshot until the write ends,
+    /// so this weak reference is live only until then.
     saving: Weak<Saved>,
 }
 
@@ -116,7 +120,8 @@ fn read_op(current_epoch: Option<LeaderEpoch>, offset: Offset, watch_below_bytes
     }))
 }
 
-/// Converts the result of a [`Core::read`] into `Records` for the application.
+/// Decodes the batches that a [`Core::read`] returned. An out-of-range error gets a message that names the partition's
+/// valid offsets.
 fn records_of(partition: &Partition, from: Offset, read: Result<ReadOut, ReadError>) -> Result<Records> {
     match read {
         Ok(read) => Records::new(partition.index(), from, read),
@@ -129,7 +134,7 @@ fn records_of(partition: &Partition, from: Offset, read: Result<ReadOut, ReadErr
     }
 }
 
-/// The application's per-core state and the context for its callbacks.
+/// The embedding application's object on one shard, and the appends and reads that the object has started.
 pub(super) struct Tenant<R> {
     pub state: R,
     node: NodeId,
@@ -196,7 +201,8 @@ impl<R: Resident> Tenant<R> {
         }
     }
 
-    /// Starts the next operation for a followed partition, according to its `Stage`.
+    /// Starts the next step of replaying a partition's log into the application. The steps, in order: load the
+    /// application's snapshot, validate it, look up the high watermark, read records.
     fn step(&mut self, cx: &mut Cx<'_, Host<R>>, token: Token, followed: &mut Followed) {
         let current_epoch = Some(followed.epoch);
         let op = match &followed.stage {
@@ -255,7 +261,8 @@ impl<R: Resident> Tenant<R> {
 pub(in crate::api) struct Host<R: Resident> {
     pub(super) tenant: Tenant<R>,
     calls: mpsc::Receiver<Queued<R>>,
-    /// The calls that are deferred until log replay catches up or newer metadata arrives.
+    /// Requests sent with `Calls::call` that must wait, by partition. Either the log replay has not reached the high
+    /// watermark yet, or this shard's metadata is older than the sender's.
     held: BTreeMap<PartitionId, Vec<Queued<R>>>,
     held_count: usize,
     seen: Option<Arc<Image>>,
@@ -415,7 +422,8 @@ impl<R: Resident> Front for Host<R> {
         self.on_frame(cx, &mut (), Bytes::new());
     }
 
-    /// Handles new calls and metadata changes. The shard signals both with an empty frame.
+    /// Handles a wake-up, which the shard delivers as an empty frame. The frame does not say what happened. So this
+    /// method checks both for changed metadata and for requests from the application's other threads.
     fn on_frame(&mut self, cx: &mut Cx<'_, Self>, (): &mut (), _: Bytes) {
         if !self.seen.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, cx.view)) {
             self.on_new_view(cx);

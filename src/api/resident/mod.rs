@@ -92,7 +92,8 @@ pub trait Resident: 'static {
     /// Handles the expiry of a timer that was set with [`Core::set_timer`].
     fn timer(&mut self, core: &mut Core<'_>, id: u32) {}
 
-    /// Whether this state is built from the records of `topic`. If so, they are passed to `committed`.
+    /// Whether the implementing type builds its state from the records of `topic`. If so, the engine delivers the
+    /// topic's records through the `committed` callback.
     fn follows(&self, topic: &str) -> bool {
         false
     }
@@ -104,18 +105,21 @@ pub trait Resident: 'static {
     /// ends. Without a snapshot, replay begins at the log start offset.
     fn begins(&mut self, core: &mut Core<'_>, partition: &Partition, saved: Option<Bytes>) {}
 
-    /// Applies a partition's next committed records, in order. It is called only after `begins`.
+    /// Receives a partition's next committed records, in order. The engine calls `Self::begins` for the partition
+    /// first.
     fn committed(&mut self, core: &mut Core<'_>, partition: &Partition, records: &Records) {}
 
-    /// Returns a snapshot of a partition's state. The snapshot must cover all records passed to [`Self::committed`],
-    /// because they will not be replayed. This method is called periodically, and before `ends`.
+    /// Returns a snapshot of your state for a partition, or `None` to save nothing. The engine calls this periodically,
+    /// and just before [`Self::ends`]. It skips the call if there are no new records.
     ///
-    /// Snapshots are not replicated. Another node rebuilds the state from the log, so the topic must keep the records
+    /// The snapshot must cover all records passed to [`Self::committed`], because this node resumes replay after them.
+    ///
+    /// Snapshots are not replicated, so a new leader may have to replay the whole log. The topic must keep the records
     /// that the state needs: use compaction, or disable retention.
     fn save(&mut self, partition: &Partition) -> Option<Bytes> {
         None
     }
 
-    /// Drops the state of a partition when its leader epoch ends or the node stops.
+    /// Called when a partition's leader epoch ends or the node stops. Drop your state for the partition here.
     fn ends(&mut self, core: &mut Core<'_>, partition: &Partition) {}
 }

@@ -42,8 +42,8 @@ pub(super) enum Job {
 
 /// The handle to the I/O thread. Dropping it waits until all snapshots are written.
 pub(super) struct Saves {
-    /// The I/O thread's job queue. It needs no bound, because each partition has at most one snapshot in flight,
-    /// plus a few jobs per leader epoch.
+    /// The I/O thread's job queue. It needs no bound: each partition has at most one periodic snapshot queued, plus a
+    /// few jobs per leader change.
     pub jobs: mpsc::Sender<Job>,
     pub thread: Option<JoinHandle<()>>,
 }
@@ -63,7 +63,8 @@ impl Saves {
         loading
     }
 
-    /// Queues a snapshot for writing. The returned `Weak` expires when the write is done.
+    /// Queues a write of the application's snapshot for a partition. The returned `Weak` can be upgraded only while the
+    /// write is pending.
     pub fn save(&self, partition: PartitionId, saved: Saved) -> Weak<Saved> {
         let saved = Arc::new(saved);
         self.send(Job::Save(partition, Arc::clone(&saved)));

@@ -18,8 +18,8 @@ use crate::api::{Engine, Error, ErrorKind, Pending, Record, Topic as NewTopic};
 use crate::config::Config;
 use crate::metadata::image::{Image, PartitionState, Topic};
 
-/// A test `Resident` that keeps a balance for each partition of "transfers". The balance is the sum of the partition's
-/// records.
+/// A sample application that keeps one balance per partition of the topic "transfers". Each record's value is a number,
+/// which is added to the balance.
 #[derive(Default)]
 struct Ledger {
     balances: BTreeMap<u32, i64>,
@@ -36,7 +36,7 @@ enum Call {
     Balance,
     Applied,
     Sleep,
-    /// Sums the records of a partition. The fields are the partition index and the start offset.
+    /// `Sum(partition, offset)` adds up the partition's record values, starting at the offset.
     Sum(u32, u64),
     /// Starts reads until one is refused, and counts the accepted reads.
     Flood,
@@ -156,7 +156,8 @@ impl Rig {
         shown
     }
 
-    /// Makes `leader` the partition's leader in `epoch`. If the `Host` then asks for a snapshot, it gets `saved`.
+    /// Makes node `leader` the partition's leader in the given epoch. The `saved` argument is the snapshot that the
+    /// fake disk returns, if asked.
     fn elect(&mut self, leader: u32, epoch: u32, saved: Option<Saved>) -> String {
         let state = PartitionState {
             leader: Some(NodeId(leader)),

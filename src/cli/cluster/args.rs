@@ -77,7 +77,7 @@ pub struct RemoveArgs {
     /// The id of the node
     #[arg(value_name = "NODE")]
     pub node: u32,
-    /// Remove a dead node even if it holds replicas, and drop them. Fails if it holds the only replica of a partition
+    /// Remove a dead node together with its replicas. Fails if the node holds the only replica of a partition
     #[arg(long)]
     pub force: bool,
     /// The node's admin address, the output format and the timeout.

@@ -168,11 +168,11 @@ impl Node {
         Ok(child)
     }
 
-    /// Keeps the node running until `stopping` becomes true. Until then, restarts the node whenever it is killed or
-    /// stopped.
+    /// Supervises the node's process, and restarts it after a kill or a clean exit. Once `stopping` becomes true, shuts
+    /// the node down for good.
     ///
     /// # Errors
-    /// When the node exits with an error, or does not stop cleanly.
+    /// Fails if the node exits with an error, or does not shut down cleanly.
     async fn keep(self, mut child: Child, mut stopping: watch::Receiver<bool>) -> Result<(), Failure> {
         let number = self.number;
         loop {

@@ -70,8 +70,8 @@ fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
     Ok((answer.read()?, answer.read()?))
 }
 
-/// Repeats the removal request until the node has left the cluster. One request may not be enough, because a removal
-/// takes several steps. If the metadata leader changes between two steps, the new leader does not know of the request.
+/// Removes a node from the cluster, and waits until it is gone. The request is repeated meanwhile, because a new
+/// metadata leader would not know of an unfinished removal.
 fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let RemoveArgs { node: id, force, admin } = args;
     let id = *id;

@@ -9,7 +9,7 @@ use crate::cli::output::{Align, Table, count, or_dash, printable};
 /// A member is shown as silent once the metadata leader has not heard from it for this many ms.
 const SILENT_MS: u64 = 3_000;
 
-/// The fields of the node's response that are displayed. Others are ignored, for compatibility across versions.
+/// The response to `GET /cluster`. Unknown fields are ignored, for compatibility across versions.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Status {

@@ -21,8 +21,8 @@ pub struct UpgradeArgs {
     /// Restart only these nodes [default: all]
     #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
     node: Vec<u32>,
-    /// A shell command that restarts the node $NODE on $HOST, such as 'ssh $HOST systemctl restart highwater'
-    /// [default: each node executes its installed program again]
+    /// A shell command that restarts the node $NODE on $HOST, such as 'ssh $HOST systemctl restart highwater' [default:
+    /// each node restarts itself from the installed binary]
     #[arg(long, value_name = "COMMAND")]
     with: Option<String>,
     /// Seconds that each node may take to come back and catch up
@@ -52,8 +52,10 @@ impl UpgradeArgs {
         show(out, admin.json, &text, &json!({"restarted": ids, "feature_level": level}))
     }
 
-    /// Checks that all replicas are in sync. Without `--with`, also checks that each node can restart itself by
-    /// executing its installed binary. Returns the nodes to restart, with the metadata leader last.
+    /// Checks that the rolling restart can begin. Returns the nodes to restart, with the metadata leader last.
+    ///
+    /// All replicas must be in sync. Unless the operator gave a restart command, each node must also be able to execute
+    /// its installed binary.
     fn prepare(&self) -> Result<Vec<u32>, Failure> {
         let status: Status = self.admin.get("/cluster")?;
         let mut ids: Vec<u32> = status.nodes.iter().map(|node| node.id).collect();

@@ -35,8 +35,10 @@ pub(super) fn wait_until_whole(
     }
 }
 
-/// Fails unless all nodes are up and all replicas are in sync. `restarted` is a node's state from before its restart.
-/// If it is given, that node must also have registered with a higher incarnation number.
+/// Returns the cluster's status if all nodes are up and all replicas are in sync. Fails otherwise.
+///
+/// `restarted` may hold a node as it was before a restart. The check then also fails until that node's incarnation
+/// number has increased.
 fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<Status, Failure> {
     let status: Status = admin.get("/cluster")?;
     if let Some(why) = &status.forming {

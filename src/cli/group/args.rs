@@ -48,7 +48,7 @@ pub struct ResetArgs {
     /// The name of the group
     #[arg(value_name = "GROUP")]
     pub group: String,
-    /// Topics, or single partitions of them [default: all that the group has offsets of]
+    /// The topic or partition to reset; may be repeated [default: all partitions for which the group has offsets]
     #[arg(long = "topic", value_name = "TOPIC[:PARTITION]", value_parser = target)]
     pub targets: Vec<Target>,
     /// Where to resume: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS

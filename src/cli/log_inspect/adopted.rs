@@ -1,4 +1,4 @@
-//! Inspects an adopted segment: a journal file that was given a second file name, so that it also serves as a segment.
+//! Inspects an adopted segment, which is a hard link to a journal file.
 //!
 //! Also inspects the segment's layout, which maps offsets to byte ranges in that file.
 

@@ -34,7 +34,8 @@ use crate::error::{ExitStatus, Failure};
 use file::Source;
 use report::{Report, Severity};
 
-/// How many folder levels are searched below the given path. This is one more than a data directory needs.
+/// Maximum number of folder levels searched below the given path. Three is enough to reach every file from the parent
+/// of a data directory.
 const DEPTH_MAX: usize = 3;
 
 impl LogCommand {
@@ -49,13 +50,15 @@ impl LogCommand {
 /// valid.
 #[derive(Debug, Default)]
 struct Known {
-    /// For each segment, the number of bytes that its checkpoint guarantees to be present and valid. `None` means that
-    /// two checkpoints list the segment. One of the two is outdated, so neither size is trusted.
+    /// For each segment, the number of bytes that a checkpoint guarantees to be present and valid.
+    ///
+    /// `None` if the checkpoints of two shards list the segment, as after a partition move. Either checkpoint could be
+    /// the outdated one.
     promised: BTreeMap<SegmentName, Option<u64>>,
     /// Maps each folder to three values from its checkpoint: the position at which journal recovery starts, the journal
     /// id, and the incarnation that wrote the checkpoint.
     resume: BTreeMap<PathBuf, (Resume, u64, u64)>,
-    /// For each partition, the last journal entry that had been moved into its segments when the checkpoint was taken.
+    /// For each partition, the last journal position that its segment files reflected at the checkpoint.
     moved: BTreeMap<PartitionId, Lsn>,
     /// Partitions that were truncated or deleted after the checkpoint was taken. Their segments may be shorter than the
     /// checkpoint says.

@@ -56,8 +56,8 @@ struct Pass<'a> {
 /// Maximum number of findings that are printed for one file.
 const FINDINGS_MAX: usize = 1_000;
 
-/// The first [`FINDINGS_MAX`] findings in one file, each with its position. `more_from` is the position of the first
-/// finding that was left out.
+/// The first [`FINDINGS_MAX`] problems found in one file, each with its position. If there are more, only the position
+/// of the next one is kept.
 #[derive(Default)]
 struct Findings {
     first: Vec<(u64, String)>,

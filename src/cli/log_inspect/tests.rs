@@ -173,8 +173,8 @@ impl Data {
         fs::write(self.checkpoint(), checkpoint.encode().concat()).unwrap();
     }
 
-    /// Writes a journal with one chunk per entry. Each chunk is synced before the next is written. So if a chunk is on
-    /// disk, the chunk before it must have been durable.
+    /// Writes a journal in which damage to an early entry cannot be mistaken for a torn write. To that end, each entry
+    /// is synced before the next is written.
     fn write_journal(&self) {
         let config = JournalConfig {
             file_bytes: 64 * SECTOR as u64,

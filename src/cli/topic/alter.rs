@@ -17,8 +17,9 @@ use crate::kafka::messages::cluster::{
 };
 use crate::metadata::topic_config;
 
-/// `SET` and `DELETE` are values of `config_operation` in IncrementalAlterConfigs.
+/// The `config_operation` in IncrementalAlterConfigs that sets a key's value.
 const SET: i8 = 0;
+/// The `config_operation` in IncrementalAlterConfigs that removes a key's value.
 const DELETE: i8 = 1;
 
 /// The arguments of `highwater topic alter`.

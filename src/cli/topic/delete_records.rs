@@ -129,9 +129,10 @@ fn request(args: &DeleteRecordsArgs, partitions: &[(String, i32)]) -> DeleteReco
     DeleteRecordsRequest { topics, timeout_ms: args.node.timeout_ms() }
 }
 
-/// Processes one leader's response. Each partition in the response is removed from the pending set `asked`, and its
-/// result is added to `outcome`. If the requested offset is past the end of the log, the partition is added to the list
-/// `beyond` instead.
+/// Processes one leader's response. Each answered partition is removed from the pending set `asked`, and then recorded
+/// in one of two places:
+/// - in `beyond`, if the requested offset is past the end of the log
+/// - in `outcome`, for every other result
 fn show(
     answer: &DeleteRecordsResponse,
     asked: &mut BTreeMap<(String, i32), i32>,

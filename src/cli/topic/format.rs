@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::Read;
 use crate::cli::output::printable;
 
-/// A record as one line of JSON. `produce` ignores the partition and the offset.
+/// A record as one line of JSON. The partition and the offset are ignored when the line is read as input.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Line {

@@ -32,11 +32,9 @@ impl Verdict {
         Finding { name: "", verdict: self, text: text.into(), changes: Vec::new() }
     }
 
-    /// Builds the finding for a kernel setting. If `changes` is empty, the verdict is `Fine`. Otherwise it is `self`.
+    /// Reports on one kernel setting. The finding is `Fine` if `changes` is empty. Otherwise its severity is `self`.
     ///
-    /// - `now` describes the setting's current state.
-    /// - `why` gives the reason for changing it.
-    /// - `changes` lists the changes that are needed.
+    /// `now` describes the current value, and `why` is the reason to change it.
     fn unless_set(self, now: &str, why: &str, changes: impl IntoIterator<Item = Change>) -> Finding {
         let changes = Vec::from_iter(changes);
         if changes.is_empty() {

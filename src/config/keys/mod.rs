@@ -123,8 +123,8 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("log", "What the node prints about itself, on standard error."),
 ];
 
-/// All keys, in the order in which `config show-default` prints them. The keys directly in a section are listed
-/// together, with no key of a subsection between them.
+/// All configuration keys, in the order in which `config show-default` prints them. A section's own keys must be
+/// adjacent: `a.b.x` may not come between `a.y` and `a.z`.
 pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     [TOP, cluster::KEYS, clients::USERS, security::KEYS, clients::KEYS, node::KEYS].concat()
 });
@@ -249,7 +249,7 @@ impl Shape for RolesShape {
     }
 }
 
-/// Parses the cluster's secret, and prints [`SECRET_HIDDEN`] in its place.
+/// Parses and prints the cluster secret setting. It prints [`SECRET_HIDDEN`] in place of the secret.
 struct SecretText;
 
 impl Shape for SecretText {

@@ -1,28 +1,36 @@
-//! Decides whether to delay the next metadata log entry briefly to batch more requests.
+//! Decides whether to delay the next metadata log entry briefly, so that it can batch more requests.
 //!
-//! An entry costs about the same whatever its size: three nodes wake up and flush their logs. Clients often send their
-//! next request as soon as they get an answer. Without a delay, the next entry is proposed just before those requests
-//! arrive. The clients then split into two groups that take turns, and need two entries where one would do.
+//! An entry costs about the same whatever its size: three nodes wake up and flush their logs. Clients often send a new
+//! request as soon as they get an answer. Without a delay, these requests just miss the next entry. The clients then
+//! split into two groups that take turns, and need two entries where one would do.
 //!
-//! This module runs on the control core and is pure. The number of requests to wait for is estimated from how many were
-//! just answered and how many are queued. If a delay times out, the following entry is proposed without a delay. Each
-//! further timeout in a row doubles the number of entries that skip the delay.
+//! A delay ends when enough requests are queued, or on a timeout. The target is estimated from how many requests were
+//! just answered and how many are queued.
+//!
+//! After a timeout, the next entry is proposed without delay. Each further timeout doubles the number of such entries.
+//! A delay that reaches its target resets the number.
+//!
+//! This module runs on the control core and is pure.
 
 use crate::limits::{GATHER_ENOUGH, GATHER_MIN, GATHER_SKIPS_MAX};
 
 #[derive(Debug, Default)]
 pub(super) struct Gather {
-    /// The next entry is delayed until this many requests are queued. If this is 0, the entry is not delayed.
+    /// Number of queued requests to wait for before proposing the next metadata log entry. A timer bounds the wait.
+    /// Zero means no wait.
     wanted: usize,
-    /// Number of upcoming entries to propose without a batching delay.
+    /// Number of upcoming metadata log entries to propose at once, because waiting for a fuller batch recently timed
+    /// out.
     skips: u32,
-    /// Number of consecutive batching delays that timed out, up to a limit.
+    /// How many times in a row the wait for a fuller batch of requests has timed out. The count is capped.
     in_vain: u32,
 }
 
 impl Gather {
-    /// Decides whether to delay the next entry to batch more requests. `answered` is the number of requests in the
-    /// previous entry, and `waiting` is the number still queued.
+    /// Updates the target batch size for the next metadata log entry. Call this when an entry commits.
+    ///
+    /// - `answered` is the number of requests that the committed entry served.
+    /// - `waiting` is the number of requests that are still queued.
     pub fn on_answered(&mut self, answered: usize, waiting: usize) {
         self.wanted = 0;
         if self.skips > 0 {
@@ -32,7 +40,8 @@ impl Gather {
         }
     }
 
-    /// Returns whether to keep delaying the next entry. `waiting` is the number of queued requests.
+    /// Returns whether the next metadata log entry should wait, so that more requests can be batched into it. `waiting`
+    /// is the number of requests queued so far.
     pub fn waits(&mut self, waiting: usize) -> bool {
         if waiting < self.wanted {
             return true;
@@ -44,7 +53,8 @@ impl Gather {
         false
     }
 
-    /// Ends a wait that timed out before enough requests arrived.
+    /// Gives up waiting for a fuller batch of requests. Since waiting did not pay off, the next one or more metadata
+    /// log entries are proposed at once.
     pub fn on_timeout(&mut self) {
         self.wanted = 0;
         self.skips = (1 << self.in_vain).min(GATHER_SKIPS_MAX);

@@ -35,8 +35,10 @@ impl Control {
         self.groups.offsets()
     }
 
-    /// Updates the clocks of the group and transaction coordinators. Also gives the group coordinator the expiry time
-    /// of this node's leadership lease.
+    /// Passes the current time to the group coordinator and the transaction coordinator.
+    ///
+    /// Also tells the group coordinator when this node's lease expires. The lease allows the node to act as a partition
+    /// leader, and thus as a coordinator.
     pub(super) fn wind(&mut self) {
         let (at, wall_ms) = self.wall;
         let since_ms = i64::try_from(self.now.since(at).as_millis()).unwrap_or(0);

@@ -18,7 +18,9 @@ use highwater_metadata::command::{AlterIsr, Command, IsrOfTopic, NewIsr};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{Refusal, Why};
 
-/// This node's ISR proposals: at most one pending and one in flight per partition.
+/// The ISR changes that this node wants to write to the metadata log.
+///
+/// Each partition has at most one change queued, and at most one change proposed to Raft but not yet committed.
 #[derive(Debug, Default)]
 pub(super) struct IsrProposals {
     waiting: BTreeMap<PartitionId, IsrChange>,

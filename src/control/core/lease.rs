@@ -8,8 +8,11 @@ use crate::io::{LeaseId, Output};
 use crate::lease::{Asking, Standing, Times, may_grant};
 
 impl Control {
-    /// Requests a lease renewal from the Raft leader. If this node is the leader, it renews its own lease, but only if
-    /// a quorum has responded recently. `standing` tells how recently.
+    /// Tries to renew this node's partition leadership lease.
+    ///
+    /// - If another node is the Raft leader, this node asks that leader for the renewal.
+    /// - If this node is the Raft leader, it grants the renewal itself, provided that a quorum has responded recently.
+    ///   `standing` holds the time since the last contact with a quorum.
     pub(super) fn renew_lease(&mut self, standing: Option<Standing>) {
         let Some(epoch) = self.this().filter(|info| !info.fenced).map(|info| info.epoch) else { return };
         let asking = Asking { node: self.node(), epoch };

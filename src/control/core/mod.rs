@@ -2,13 +2,15 @@
 //! entries to the metadata. It also tells each shard about changes to the shard's partitions.
 //!
 //! This module runs on the control core and is pure. At most one proposal is in flight; requests that arrive meanwhile
-//! are batched into the next entry. Every node, leader or not, plans proposals against its own image (its copy of the
-//! metadata). Conflicts are resolved when entries are applied.
+//! are batched into the next entry. Any node can make proposals, not only the Raft leader. A node builds its proposals
+//! from its local copy of the metadata, called the image. Conflicts between proposals are resolved when entries are
+//! applied.
 //!
 //! Before a partition is assigned to a shard, the node durably stores which shard owns the partition.
 //!
-//! A request is answered once the shards have applied its change. The reply does not wait for the shard that forwarded
-//! the request. That shard handles messages in order, so it applies the change before it sees the reply.
+//! A client sees a reply only after all shards of this node have applied the request's change. To ensure this, the
+//! control core waits for every shard except the client's own. The client's shard needs no wait, because it receives
+//! the change before the reply and handles messages in order.
 
 mod gather;
 mod groups;
@@ -114,8 +116,8 @@ pub struct Control {
     phase: Phase,
     /// All committed metadata, plus this node's partition-to-shard mapping. The mapping may not be durable yet.
     image: Image,
-    /// Whether this incarnation has registered. If it has, and the metadata later lacks this node, then the node was
-    /// removed from the cluster.
+    /// Whether this node has registered with the cluster since it started. Once this is true, a node missing from the
+    /// metadata knows that it was removed.
     is_registered: bool,
     /// Leader of the metadata log; nothing is proposed while there is none.
     leader: Option<NodeId>,
@@ -147,15 +149,14 @@ pub struct Control {
     shards: Vec<Shard>,
     /// Shutdown timeout of the shards; `None` until a stop is requested.
     stop: Option<Duration>,
-    /// The part of the shards' shutdown timeout that will remain when [`Timer::Stop`] next fires. The timer counts the
-    /// timeout down in short steps.
+    /// Time that the shards will have left to stop when [`Timer::Stop`] next fires.
     stop_wait: Duration,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
-    /// The read barrier: `image` is fresh enough for every request with a lower number. Fresh enough means that `image`
-    /// includes everything that was committed before the request arrived.
+    /// Requests numbered below this value may be answered from the local metadata, `image`. It includes everything that
+    /// was committed before those requests arrived.
     barrier: RequestNo,
-    /// Requests queued for the next entry.
+    /// Requests waiting to be proposed in the next metadata log entry.
     queue: VecDeque<RequestNo>,
     /// Requests that wait for a producer id.
     id_queue: VecDeque<RequestNo>,
@@ -164,8 +165,8 @@ pub struct Control {
     proposal_next: ProposalId,
     retry: Retry,
     gather: Gather,
-    /// Deferred replies, keyed by the revision that the shards must apply first. [`Self::is_known`] decides when they
-    /// can be sent.
+    /// Replies that are held back until the shards have applied a metadata change. The key is the metadata revision
+    /// that contains the change.
     replies: BTreeMap<Revision, Vec<(RequestNo, Reply)>>,
     publications: Publications,
     timers: TimerTable<Timer>,
@@ -178,29 +179,32 @@ pub struct Control {
 enum Phase {
     /// The node waits until it is registered and every shard has recovered.
     Starting,
-    /// The node waits until every shard has applied its first partition assignments, made at metadata `revision`.
+    /// Startup: the node waits until every shard has applied its first partition assignments. `revision` is the
+    /// metadata version that the assignments come from.
     Assigning {
         revision: Revision,
     },
-    /// The node waits until it is unfenced. Then it waits until every shard has applied that change.
+    /// The node waits for the metadata change that unfences it, and then for every shard to apply that change.
     Joining {
         unfenced: Option<Revision>,
     },
     Serving,
-    /// The node waits until a committed entry moves its partition leaderships to other nodes. Then it waits until every
-    /// shard has applied that change.
+    /// Shutdown: the node hands partition leadership over to other nodes. It waits until the change is committed, and
+    /// then until every shard has applied it.
     Leaving {
         left: Option<Revision>,
     },
     /// The node stays up a moment longer, so that clients can ask it for the new leaders.
     Lingering,
-    /// The node waits until every shard has stopped. `assigned` is false if the node was told to stop before the shards
-    /// got their partitions. The shards then get no assignments at all, because the metadata may still describe this
-    /// node's previous run.
+    /// Shutdown: the node waits until every shard has stopped.
+    ///
+    /// `assigned` is false if the shutdown began before the shards got their first partition assignments. The shards
+    /// then get none, because the local metadata may be left over from the node's previous run.
     Stopping {
         assigned: bool,
     },
-    /// The node waits until the entry that fences it is committed.
+    /// Last step of shutdown: the node fences itself, so that other nodes need not detect its absence. It waits for
+    /// that metadata change to commit.
     Departing,
     /// The control core has stopped or failed, and ignores further inputs.
     Over,
@@ -208,8 +212,8 @@ enum Phase {
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// Partitions that the shard recovered from its journal. `None` until recovery ends, and again after `reconcile`
-    /// has consumed the list.
+    /// Partitions that the shard recovered from its journal. `Some` only from the end of recovery until the node first
+    /// assigns partitions to its shards.
     recovered: Option<Vec<PartitionId>>,
     applied: Revision,
     stopped: bool,
@@ -708,10 +712,10 @@ impl Control {
         }
     }
 
-    /// Whether the reply to request `no` may be sent: all shards must have applied `revision` first.
+    /// Whether a request's reply may be sent, which requires every shard to have applied metadata `revision`.
     ///
-    /// The shard that forwarded the request is an exception: `revision` only needs to have been sent to it. That shard
-    /// handles messages in order, so it applies `revision` before it sees the reply.
+    /// The shard that forwarded the request need not be waited for. It handles messages in order, and the metadata is
+    /// sent to it before the reply.
     fn is_known(&self, revision: Revision, no: RequestNo) -> bool {
         let own = match self.requests.get(&no).map(|asked| asked.asker) {
             Some(Asker::Session { shard, .. }) => Some(shard),

@@ -1,13 +1,16 @@
 //! Builds the next entry of the metadata log, and handles its outcome.
 //!
-//! This module runs on the control core and is pure. Commands are first applied to a draft: a copy of the image (this
-//! node's metadata). Each request therefore sees the changes of earlier requests in the same entry. A request that
-//! changes nothing is answered without a log write. The draft only predicts each command's outcome. Results based on
-//! the draft are used only if the committed entry has the same outcomes.
+//! This module runs on the control core and is pure. Commands are first applied to a draft: a copy of this node's
+//! metadata. Each request therefore sees the changes of earlier requests in the same entry.
 //!
-//! In a cluster, the image may lack a change that another node has already acknowledged. A request that writes nothing
-//! must therefore wait for a read barrier: this node proposes an entry after the request arrives, and waits for the
-//! commit. Any entry will do, even an empty one.
+//! The draft only predicts each command's outcome, because another node's entry may commit first. After the commit, the
+//! real outcomes are compared with the predictions. If they differ, results that relied on the predictions are
+//! discarded.
+//!
+//! A request that changes nothing adds no command to the log. In a cluster, such a request still waits for a read
+//! barrier, because this node's metadata may be stale. The barrier is any entry that this node proposes after the
+//! request arrives. If there is nothing else to propose, the entry is empty. Once the entry commits, this node has
+//! every change that was acknowledged before the request arrived.
 
 use std::collections::BTreeSet;
 
@@ -37,11 +40,12 @@ pub(super) struct Proposed {
     /// The outcome that this node predicts for each command in the entry. The predictions can be wrong only if an entry
     /// from another node is committed first.
     drafted: Vec<Outcome>,
-    /// The commands that the node proposes on its own behalf, with their index in the entry.
+    /// The commands that the node itself initiated, such as its registration, as opposed to commands for client
+    /// requests. Each is paired with its index in the proposed log entry.
     own: Vec<(Own, usize)>,
     requests: Vec<InEntry>,
-    /// The next unused request number at the time the entry was built. Requests with lower numbers arrived earlier, so
-    /// they can use the entry as their read barrier.
+    /// The number of the first request to arrive after this log entry was built. Once the entry commits, the local
+    /// metadata is fresh enough to answer all earlier requests.
     request_next: RequestNo,
 }
 
@@ -63,18 +67,21 @@ enum Own {
     Fence,
 }
 
-/// A request that has commands in the entry, or whose results depend on the entry's outcome.
+/// A request that waits for a proposed metadata log entry to commit. The entry holds the request's commands, or the
+/// request's answer assumes changes that the entry makes for others.
 #[derive(Debug)]
 struct InEntry {
     no: RequestNo,
-    /// Whether the request spans several entries, and an earlier entry already carried part of it.
+    /// Whether processing of this request began with an earlier metadata log entry.
     goes_on: bool,
-    /// Whether the request must wait for this entry as its read barrier, because this node's metadata may be stale.
+    /// Whether the local metadata may be too stale to answer the request. If so, the request waits until the proposed
+    /// log entry commits, which brings the metadata up to date.
     needs_barrier: bool,
-    /// One pair per command of this request: `(index of the command in the entry, indexes of the request items that the
-    /// command answers)`. An item is one part of a request, such as one topic.
+    /// Maps command outcomes to the request's results. For example, `(3, [0, 1])` means that command 3 of the log entry
+    /// decides the results for the request's first two topics.
     steps: Vec<(usize, Vec<usize>)>,
-    /// Commands omitted from the entry because they are predicted to be no-ops, each with its predicted outcome.
+    /// The request's commands that were left out of the proposed log entry, because a dry run showed no change. Each is
+    /// paired with the outcome of that dry run.
     held: Vec<(Step, Outcome)>,
 }
 
@@ -113,8 +120,8 @@ impl Draft {
         self.entry.commands.is_empty()
     }
 
-    /// Whether the entry has room for the command in `step`. An empty entry has room for any command, because large
-    /// requests are split into small enough commands.
+    /// Whether the command in `step` fits into the metadata log entry being built. The first command always fits: large
+    /// requests are already split into commands that are small enough.
     fn has_room(&self, step: &Step) -> bool {
         self.is_empty()
             || (self.bytes + step.weight <= ENTRY_BYTES_MAX
@@ -551,8 +558,10 @@ impl Control {
     }
 }
 
-/// Whether this kind of request is retried automatically until it succeeds. Such requests skip the read barrier, which
-/// would otherwise add an entry to the metadata log on every retry.
+/// Whether this kind of request is retried automatically until it succeeds.
+///
+/// A retry corrects a stale answer, so such requests skip the check for stale metadata. That check would add a metadata
+/// log entry for every retry.
 fn is_repeated(request: &Request) -> bool {
     match request {
         Request::CreateTopics { topics, .. } => topics.iter().all(|topic| topic.automatic),

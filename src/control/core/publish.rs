@@ -27,7 +27,7 @@ struct Batch {
     assign: BTreeSet<PartitionId>,
     /// Partitions to unassign, each with its shard. Several shards may hold an old log of the same partition.
     unassign: BTreeSet<(PartitionId, ShardId)>,
-    /// Changes to the partition-to-shard mapping. They must be durable before this `Batch` is sent to the shards.
+    /// Updates to the partition-to-shard mapping that must be written to disk before the shards are told.
     keep: Placements,
 }
 
@@ -52,13 +52,14 @@ impl Batch {
 /// Changes that were sent to the shards, and changes that are still to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Publications {
-    /// The pending write of the partition-to-shard mapping: its id, and the `Batch` that needs it. The `Batch` is sent
-    /// to the shards once the write is durable.
+    /// The changes that wait for a disk write of the partition-to-shard mapping, and the id of that write. The shards
+    /// are told once the write is durable.
     keeping: Option<(KeepId, Batch)>,
     /// Whether the last write of the partition-to-shard mapping failed. Consecutive failures are logged only once.
     keep_failed: bool,
     keep_next: u64,
-    /// Batches to send after the one in `keeping`, in order.
+    /// Partition assignment changes that are queued for the shards, oldest first. They wait behind any in-flight write
+    /// of the partition-to-shard mapping.
     waiting: VecDeque<Batch>,
     /// The revisions (metadata log positions) that were sent to the shards, but that some shard has not yet applied.
     told: VecDeque<Revision>,
@@ -356,7 +357,10 @@ impl Control {
     }
 }
 
-/// Changes to the partition-to-shard mapping, and the partitions to unassign from shards.
+/// The effects of adding replicas to this node or removing them:
+///
+/// - `changes`: updates to write to the partition-to-shard mapping on disk.
+/// - `unassign`: partitions to drop, each with the shard that must drop it.
 #[derive(Debug, Default)]
 struct Moved {
     changes: Placements,

@@ -67,15 +67,13 @@ impl Control {
         self.wait_for_shards();
     }
 
-    /// Sets a timer to wait for the shards a little longer, at most `STOP_STEP`. If all shards have stopped or the
-    /// timeout has run out, the shutdown continues without further waiting.
-    ///
-    /// The timeout is counted down in short steps. A single deadline could pass while the process is suspended, which
-    /// would leave the shards no time to stop.
+    /// Checks on the stopping shards. If all have stopped or the timeout has expired, moves on to the next shutdown
+    /// step. Otherwise sets a timer to check again.
     pub(super) fn wait_for_shards(&mut self) {
         if self.stop_wait.is_zero() || self.shards.iter().all(|s| s.stopped) {
             return self.on_all_stopped();
         }
+        // Count down in short steps. If the process is suspended, it then loses one step, not the whole timeout.
         let step = self.stop_wait.min(STOP_STEP);
         self.stop_wait -= step;
         self.timers.set(Timer::Stop, self.now + step);

@@ -23,9 +23,9 @@ use highwater_shards::transaction::{Claim, Ending, Producer, Verification, Write
 use super::{Asker, Control};
 use crate::io::{Output, TxnCallId};
 
-/// Flag bit in a shard operation's id: the transaction coordinator submitted the operation.
+/// Flag bit in the id of a log read or append. It is set if the transaction coordinator issued the operation.
 const OF_COORDINATOR: u64 = 1 << 62;
-/// Flag bit in a shard operation's id: the operation appends a transaction marker.
+/// Flag bit in the id of a log append. It is set if the append writes a transaction marker.
 const OF_MARKER: u64 = 1 << 61;
 /// Timeout for replicating a transaction marker.
 const MARKER_WAIT: Duration = Duration::from_secs(5);
@@ -50,11 +50,11 @@ pub(super) struct Relay {
 #[derive(Debug)]
 pub(super) enum Then {
     Reply(Asker),
-    /// Send the result to the shard that requested verification. The fields are
-    /// `(coordinator, shard, ids of the shard's verification requests)`.
+    /// Tell a shard whether its partitions are part of a producer's transaction. The fields are the coordinator that
+    /// was asked, the shard, and the ids of the shard's requests.
     Verified(NodeId, ShardId, Vec<u64>),
-    /// Commit the transaction's offsets once verification succeeds. The group's `__consumer_offsets` partition must
-    /// still be in the given `LeaderEpoch`, which was recorded when verification began.
+    /// Commit these offsets, if the coordinator confirms that the group's `__consumer_offsets` partition is part of the
+    /// transaction. That partition's leader epoch must still equal the last field.
     Commit(Asker, Box<TxnOffsets>, LeaderEpoch),
     Marked(Markers),
 }
@@ -197,7 +197,8 @@ impl Control {
         }
     }
 
-    /// Handles the group coordinator's reply to a request to append a transaction marker to `__consumer_offsets`.
+    /// Handles the result of writing a transaction marker to `__consumer_offsets`, as reported by the group
+    /// coordinator.
     pub(super) fn on_offsets_marked(&mut self, ask: AskId, reply: &GroupReply) {
         let result = match reply {
             GroupReply::CommitOffsets(Ok(())) => Ok(()),
@@ -247,8 +248,9 @@ impl Control {
         }
     }
 
-    /// Runs the transaction coordinator's expired timers, and forwards its outputs. Returns `true` if there were any
-    /// outputs, because they may have created work for the group coordinator.
+    /// Runs the transaction coordinator's expired timers, and forwards the coordinator's outputs.
+    ///
+    /// Returns whether there were any outputs. If so, the group coordinator may have new work.
     pub(super) fn work_transactions(&mut self) -> bool {
         self.transactions.refill_ids(std::iter::from_fn(|| self.ids.take()));
         self.transactions.on_timeout();

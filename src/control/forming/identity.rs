@@ -29,7 +29,8 @@ pub struct Member {
 pub struct Founders(Vec<Member>);
 
 impl Founders {
-    /// Sorts the members into a list of founders. Returns `None` if two of them have the same node id.
+    /// Creates the list of a cluster's initial members, sorted by node id. Returns `None` if two members have the same
+    /// node id.
     pub fn new(mut members: Vec<Member>) -> Option<Self> {
         members.sort_unstable_by_key(|member| member.node);
         let unique = members.windows(2).all(|pair| pair[0].node != pair[1].node);
@@ -69,9 +70,10 @@ impl Founders {
         }))
     }
 
-    /// Returns an unkeyed hash of the members. The hash need not resist deliberate collisions, because its input comes
-    /// only from nodes that know the cluster's secret.
+    /// Hashes each member's node id and disk id, plus whatever the closure `more` adds. `purpose` is a prefix that
+    /// keeps different uses of the hash apart.
     fn hash(&self, purpose: &[u8], more: impl Fn(&mut SipHasher24, &Member)) -> u128 {
+        // No key is needed against deliberate collisions: all input comes from nodes that know the cluster's secret.
         let mut hasher = SipHasher24::new();
         hasher.write(purpose);
         for member in &self.0 {

@@ -7,8 +7,8 @@
 //!
 //! - A seed is already in a cluster. This node joins that cluster. But if the cluster already lists this node and its
 //!   current disk among the founders, this node starts as one of those founders.
-//! - All seeds answer, none is in a cluster, and all propose the same founders as this node. This node then founds the
-//!   cluster with them. It must have made its own proposal *before it sent this round's requests*.
+//! - All seeds answer, none is in a cluster, and all agree with this node's proposal *from an earlier round*. This node
+//!   then founds the cluster with them.
 //! - No further round can help. The result is [`Fatal`].
 //!
 //! Founding takes more than one round, because a seed's disk may be wiped between its answers to two other seeds. One
@@ -16,11 +16,14 @@
 //!
 //! At most one cluster is ever founded. The proof is by contradiction:
 //!
-//! 1. A node proposes one set of founders at a time. It counts a matching response only if it already proposed that set
-//!    when it sent the request.
-//! 2. Suppose that node x founded a cluster with set S, node y founded another with set T, and both disks still exist.
-//! 3. After x made its final proposal, S, it saw y propose S too. So y made its final proposal, T, later than x did.
-//! 4. By symmetry, x made its final proposal later than y did. Both cannot be true.
+//! 1. A node proposes one set of founders at a time. To found a cluster, it must first propose the set, and
+//!    *afterwards* hear every other seed propose the same set. A response counts only if the node sent the request
+//!    after it made its own proposal.
+//! 2. Suppose that node x founded a cluster with set S, and node y with a different set T. Neither disk has been wiped
+//!    since, so S is the final proposal of x, and T is the final proposal of y.
+//! 3. By step 1, x made its final proposal and then heard y propose S. So y switched to T only later: the final
+//!    proposal of y came after that of x.
+//! 4. By symmetry, the final proposal of x came after that of y. This contradicts step 3.
 //!
 //! The proof also holds if a node's disk was wiped, whether the sets contain the old disk or the new one.
 //!
@@ -54,20 +57,20 @@ pub const SEEDS_MAX: usize = 9;
 pub const HOST_BYTES_MAX: usize = 253;
 /// Maximum number of addresses of one seed. Answers from further addresses are ignored.
 pub const ADDRESSES_MAX: usize = 16;
-/// Timeout for one round of identity requests to the seeds. The driver's timeout for a single request is shorter.
+/// Timeout for one round of asking all seed nodes who they are. Each single request has a shorter timeout.
 pub const ROUND_TIME_MAX: Duration = Duration::from_secs(5);
 /// Timeout of a join request. It is long because the cluster may have to elect a leader first.
 pub const JOIN_TIME_MAX: Duration = Duration::from_secs(15);
 /// Initial backoff between rounds. It doubles after each round, up to [`PAUSE_MAX`]. With jitter, the actual
 /// pause is 50 to 100 % of the backoff.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// The longest pause between rounds.
+/// Maximum backoff between two rounds of querying the seed nodes.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Grace period during which a node retries if a seed rejects its disk id, measured from the start of cluster
-/// formation. The seed may not have learned yet that an operator approved the node's new disk.
+/// How long a newly started node waits for the seeds to accept its replaced disk, before it gives up. An operator may
+/// have approved the replacement without all seeds knowing yet.
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
-/// Delay before a node first logs why it is not in a cluster yet. This is also the minimum interval between two log
-/// messages that give different reasons.
+/// Minimum delay before a node logs a new reason why it is not in a cluster yet. The delay counts from the previous
+/// message, or from the start.
 const SAY_AFTER: Duration = Duration::from_secs(1);
 /// Minimum delay before a waiting node logs the same reason again.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
@@ -88,11 +91,12 @@ pub struct Who {
 pub enum Standing {
     /// The node is in no cluster.
     Fresh {
-        /// Hash of the founders that the node proposes; `None` until it has a proposal.
+        /// The node's proposal for the initial members of a new cluster, as a hash of the member list. `None` until the
+        /// node has a proposal.
         proposes: Option<Digest>,
     },
-    /// The node permanently belongs to `cluster`. If it joined an existing cluster, its `founders` come from the
-    /// [`JoinAnswer::Welcome`] that it received.
+    /// The node permanently belongs to `cluster`, which it either helped to create or joined later. A node that joined
+    /// learns the initial members from [`JoinAnswer::Welcome`].
     Formed {
         /// The cluster that the node is in.
         cluster: ClusterId,
@@ -106,8 +110,8 @@ pub enum Standing {
 pub struct FormingConfig {
     /// This node's identity and advertised address. The node recognizes itself in `seeds` by this address.
     pub member: Member,
-    /// The configured seeds. A node counts as a seed even if its own seed list omits it, provided that every other seed
-    /// lists it.
+    /// The addresses of the seed nodes, from `cluster.seeds`. This node can be a seed without being listed here, if all
+    /// other seeds list it.
     pub seeds: Vec<Endpoint>,
     /// Seed of the random number generator, which adds jitter between rounds and picks the member that receives a join
     /// request.
@@ -123,12 +127,12 @@ pub struct CallId(pub u64);
 pub enum Input {
     /// The time that `poll_timeout` returned has come.
     Timeout,
-    /// The result of [`Output::Ask`]: one [`Heard`] for each address of the seed's host name, up to [`ADDRESSES_MAX`].
-    /// If the name does not resolve, the error gives the reason.
+    /// The responses to an [`Output::Ask`], which asks a seed node who it is. The seed's host name may resolve to
+    /// several addresses, of which at most [`ADDRESSES_MAX`] count.
     Heard {
         /// The id from the [`Output::Ask`] that is answered.
         call: CallId,
-        /// The result for each address of the seed, or why its name did not resolve.
+        /// The outcome of querying each IP address of the seed node, or why its host name did not resolve.
         from: Result<Vec<Heard>, String>,
     },
     /// The result of [`Output::Join`].
@@ -138,7 +142,7 @@ pub enum Input {
         /// The member's answer, or why the call failed.
         answer: Result<JoinAnswer, String>,
     },
-    /// Another node sent [`wire::CALL_WHO`] to this node, which shows that the sender is running.
+    /// Another node asked for this node's identity ([`wire::CALL_WHO`]), which shows that the other node is running.
     AskedBy(NodeId),
     /// An operator supplied the address of a cluster member. The node tries to join through this address as well as
     /// through the seeds. The address replaces any that was supplied earlier.
@@ -177,7 +181,8 @@ pub enum Output {
         /// The host and port to query.
         seed: Endpoint,
     },
-    /// Send [`wire::CALL_JOIN`]; answer with [`Input::JoinAnswered`].
+    /// Asks the driver to send a join request ([`wire::CALL_JOIN`]) to a cluster member. The driver reports the result
+    /// with [`Input::JoinAnswered`].
     Join {
         /// The id to pass back in [`Input::JoinAnswered`].
         call: CallId,
@@ -221,7 +226,7 @@ pub enum Fatal {
         show(at)
     )]
     NodeIdTaken {
-        /// The id that both nodes use.
+        /// This node's id, which another node also uses.
         node: NodeId,
         /// The other node's address.
         at: Endpoint,
@@ -236,10 +241,11 @@ pub enum Fatal {
     UnderOldIdentity {
         /// This node's id.
         node: NodeId,
-        /// The address of the node that has the old disk id on record.
+        /// The address of a peer that has a different disk id on record for this node.
         at: Endpoint,
     },
-    /// This variant exists only for API compatibility. A replaced disk is reported as [`Self::UnderOldIdentity`].
+    /// Never returned; kept so that code that names this variant still compiles. If a node's disk was replaced, the
+    /// error is [`Self::UnderOldIdentity`].
     #[error("node {node} founded cluster {cluster} with another disk: put the old data directory back")]
     DiskReplaced {
         /// This node's id.
@@ -254,7 +260,7 @@ pub enum Fatal {
         show(at)
     )]
     DiskCopied {
-        /// The node that has this node's disk id.
+        /// The id of the peer whose data directory has the same unique id as the local data directory.
         other: NodeId,
         /// The other node's address.
         at: Endpoint,
@@ -266,13 +272,13 @@ pub enum Fatal {
         show(second_at)
     )]
     TwoClusters {
-        /// The cluster of the seed at `first_at`.
+        /// The id of the first of the two conflicting clusters.
         first: ClusterId,
-        /// The address of a seed in the cluster `first`.
+        /// The address of a seed node whose cluster id is in the field `first`.
         first_at: Endpoint,
-        /// The cluster of the seed at `second_at`.
+        /// The id of the second of the two conflicting clusters.
         second: ClusterId,
-        /// The address of a seed in the cluster `second`.
+        /// The address of a seed node whose cluster id is in the field `second`.
         second_at: Endpoint,
     },
     /// The cluster permanently refused this node's request to join.
@@ -313,15 +319,18 @@ pub struct Forming {
     rng: Xoshiro256PlusPlus,
     phase: Phase,
     timer: Instant,
-    /// The founders that this node proposes in its responses. The proposal changes only between rounds.
+    /// The initial members that this node proposes for a new cluster. Peers learn the proposal when they query this
+    /// node. The proposal never changes while this node is querying the seeds.
     proposal: Option<Founders>,
     pause: Duration,
-    /// Nodes that responded in the last round, or have sent this node a request since then. The set is no larger than
-    /// the cluster, because only nodes that know the cluster's secret can send messages to this node.
+    /// The peers known to be running: those that answered in the last round, and those that contacted this node after
+    /// it.
+    ///
+    /// The set needs no size limit, because only nodes that know the cluster's secret can reach this node.
     heard: BTreeSet<NodeId>,
     call_next: u64,
     outputs: VecDeque<Output>,
-    /// Time of the first input.
+    /// When cluster formation began. Set by the first call to `handle`.
     since: Option<Instant>,
     said: Option<(Instant, String)>,
 }

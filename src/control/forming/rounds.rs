@@ -1,5 +1,5 @@
-//! Evaluates one round of identity requests to the seeds. This module is pure: the verdict depends only on the
-//! responses.
+//! Decides whether a node joins a cluster, creates one, waits or fails, given one round of responses from the seed
+//! nodes. This module is pure.
 
 use highwater_shards::ids::NodeId;
 
@@ -42,7 +42,7 @@ impl AskedNode {
         all.into_iter().flatten().take(super::ADDRESSES_MAX)
     }
 
-    /// Returns every node that answered.
+    /// Returns the identity of each node that answered at this host name. A host name can resolve to several nodes.
     pub(super) fn nodes(&self) -> impl Iterator<Item = &Who> {
         self.answers().filter_map(|heard| match heard {
             Heard::Who(who) => Some(&**who),
@@ -55,7 +55,8 @@ impl AskedNode {
 #[derive(Debug)]
 pub(super) enum Verdict {
     Fatal(Fatal),
-    /// Other nodes have already founded a cluster. Its founders include this node with its current disk.
+    /// The other initial members have already created the cluster, and counted this node among them. The node's disk id
+    /// still matches, so no join request is needed.
     Founded {
         cluster: ClusterId,
         founders: Founders,
@@ -65,8 +66,11 @@ pub(super) enum Verdict {
         cluster: ClusterId,
         through: Vec<(NodeId, Endpoint)>,
     },
-    /// Every seed responded, and none is in a cluster. `agree` is the digest (hash) of the founders that all other
-    /// seeds propose. It is `None` if their proposals differ, or if one of them has no proposal yet.
+    /// Every seed responded, and none is in a cluster. `founders` lists the seeds as the initial members of a new
+    /// cluster.
+    ///
+    /// Each other seed reports a hash of the member list that it proposes. `agree` holds that hash if all report the
+    /// same.
     AllFresh {
         founders: Founders,
         agree: Option<Digest>,
@@ -75,10 +79,13 @@ pub(super) enum Verdict {
     Waiting(String),
 }
 
-/// Evaluates the seeds' responses. This node can be a founder of a new cluster in two cases:
+/// Decides from the seeds' responses whether this node joins a cluster, creates one, waits, or fails.
 ///
-/// - `seeds` contains this node's address.
-/// - `may_found` is true, and every responding seed lists this node as a seed.
+/// Only a seed can take part in creating a cluster. This node counts as a seed in either of two cases:
+///
+/// - This node's address is in `seeds`.
+/// - This node's address is in the seed list of every responding seed, and `may_found` is true. At least one seed
+///   must have responded, and `seeds` must have fewer than [`SEEDS_MAX`] entries.
 pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     let rejected = asked.iter().find_map(|asked| {
         asked.answers().find_map(|heard| match heard {
@@ -129,8 +136,11 @@ fn mistaken_identity(me: &Member, who: &Who) -> Option<Fatal> {
     }
 }
 
-/// Decides what this node does about an existing cluster: join it, take part as one of its founders, or fail because
-/// there are two clusters. Returns `None` if no responding node is in a cluster.
+/// Decides how this node enters an existing cluster. Returns `None` if no queried node reports being in a cluster.
+///
+/// - If two different clusters are reported, this node fails.
+/// - If this node is an initial member and its disk id still matches, it starts without a join request.
+/// - Otherwise this node asks to join.
 fn join_or_found_with(me: &Member, asked: &[AskedNode]) -> Option<Verdict> {
     let formed = asked.iter().flat_map(AskedNode::nodes).filter_map(|who| match &who.standing {
         Standing::Formed { cluster, founders } => Some((who, *cluster, founders)),
@@ -212,8 +222,10 @@ fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     }
 }
 
-/// Returns a seed's identity, and a digest of the list of founders that the seed proposes. An error explains why the
-/// seed cannot be a founder, for example because its host name does not resolve to exactly one node.
+/// Checks that a seed node can be an initial member of a new cluster. Returns the node's identity, and the hash of the
+/// member list that it proposes.
+///
+/// An error gives the reason why not, such as a host name that resolves to two nodes.
 fn member_of(me: &Member, seeds: &[Endpoint], asked: &AskedNode) -> Result<(Member, Option<Digest>), String> {
     let name = show(&asked.target);
     let mut found: Option<(&Member, Option<&Who>)> = None;

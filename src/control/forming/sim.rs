@@ -1,9 +1,9 @@
 //! Simulates, in virtual time, how nodes form a cluster. Nodes start at random times and crash, disks are wiped, and
-//! messages are lost or late.
+//! messages are lost or late. Wiping a node's disk makes the node forget its cluster.
 //!
 //! The checker enforces three invariants:
 //!
-//! - Nodes never belong to different clusters. A node whose disk is wiped forgets its cluster.
+//! - No two nodes belong to different clusters at the same time.
 //! - All nodes agree on the founders, the cluster's initial members.
 //! - No node founds a cluster before every seed node has started.
 //!
@@ -19,11 +19,13 @@ use highwater_metadata::image::DiskId;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Planted {
     Nothing,
-    /// Every response proposes the same founders as the requester, so that nodes create a cluster after one round.
+    /// Injected bug: every peer appears to agree with a node's proposal for the cluster's initial members. The node
+    /// therefore creates a cluster without real agreement.
     AgreeAtOnce,
-    /// A node's seed list holds only the seed nodes that are already running when the node starts.
+    /// Injected bug: a starting node omits from its seed list all seeds that are not running yet.
     FewerSeeds,
-    /// A cluster member responds as if it were in no cluster, and proposes the same founders as the requester.
+    /// Injected bug: when a new node queries a cluster member, the member claims to be in no cluster. The member also
+    /// echoes the new node's proposal for the initial members.
     FormedLooksFresh,
 }
 
@@ -493,7 +495,7 @@ pub(super) fn random_plan(seed: u64, planted: Planted) -> Plan {
     }
 }
 
-/// Returns a plan without faults, in which only the last seed node may start late.
+/// Returns a simulation scenario without faults. `late` delays the start of the last seed node.
 fn calm(seeds: usize, joiners: usize, late: Duration) -> Plan {
     Plan {
         seeds,

@@ -60,8 +60,8 @@ impl Rig {
         asked.collect()
     }
 
-    /// Fires the timer, answers the node's identity requests, and returns its outputs. `answer` supplies the answer
-    /// from each address.
+    /// Runs one round of queries from the node to its seeds, and returns the node's outputs. The closure `answer`
+    /// supplies each seed's response.
     fn round(&mut self, answer: impl Fn(&Endpoint) -> Result<Vec<Heard>, String>) -> Vec<Output> {
         for (call, seed) in self.wake() {
             self.forming.handle(self.now, Input::Heard { call, from: answer(&seed) });
@@ -73,7 +73,8 @@ impl Rig {
         (0..n).flat_map(|_| self.round(&answer)).collect()
     }
 
-    /// Calls `round` several times with the same answers. Returns the node's last report of why it is waiting.
+    /// Lets the node query its seeds eight times, with `answer` supplying the responses. Returns the node's last report
+    /// of why it is waiting.
     fn complaint(&mut self, answer: impl Fn(&Endpoint) -> Result<Vec<Heard>, String>) -> String {
         let outputs = self.rounds(8, answer);
         match outputs.last() {
@@ -83,8 +84,8 @@ impl Rig {
     }
 }
 
-/// Returns a function that answers identity requests as nodes 2 and 3. Neither node is in a cluster yet. `proposes` is
-/// the proposal that both report.
+/// Returns fake responses for seed nodes 2 and 3, which are not in a cluster yet. The argument is the hash of the
+/// member list that both propose.
 fn others(proposes: Option<Digest>) -> impl Fn(&Endpoint) -> Result<Vec<Heard>, String> {
     move |seed| match seed.host.as_str() {
         "n2" => Ok(vec![fresh(member(2, 2), proposes)]),
@@ -186,7 +187,7 @@ fn pauses_grow_to_a_second_and_it_never_gives_up() {
     assert!(said > 50 && said as u64 <= often + 1, "{said} in {before:?}");
 }
 
-/// Returns a function that answers identity requests as nodes 2 and 3. Each node omits itself from its seed list.
+/// Like `others`, but the seed list in each fake response omits the responding node.
 fn others_without_themselves(proposes: Option<Digest>) -> impl Fn(&Endpoint) -> Result<Vec<Heard>, String> {
     move |seed| {
         let mut heard = others(proposes)(seed)?;

@@ -19,7 +19,7 @@ pub const CALL_JOIN: u16 = 0x0202;
 /// The call with which a member forwards a [`CALL_JOIN`] to the Raft leader.
 pub const CALL_JOIN_FORWARDED: u16 = 0x0203;
 
-/// Maximum length of the body of any of these calls or answers, in bytes.
+/// Maximum size of a request or response body in the cluster formation protocol, in bytes.
 pub const BODY_MAX: usize = 16 * 1024;
 
 const WHO: Schema = Schema { name: "answer about a node's identity", kind: 0x0201, schema: 1 };
@@ -140,7 +140,7 @@ pub fn encode_joining(joining: &Joining) -> Vec<u8> {
 /// Decodes the body of [`CALL_JOIN`].
 ///
 /// # Errors
-/// When the bytes are not a valid [`Joining`].
+/// Fails if the bytes are not a valid [`Joining`].
 pub fn decode_joining(bytes: &[u8]) -> Result<Joining, WireError> {
     let joining: Joining = body(JOINING, bytes)?;
     check(is_endpoint(&joining.member.at), "address")?;

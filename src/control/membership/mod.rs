@@ -28,17 +28,18 @@ use highwater_metadata::image::{DiskId, Endpoint};
 pub const NODES_MAX: usize = 1024;
 /// A node counts as dead once the leader has had no contact with it for this long. It may then be replaced as a voter.
 pub const DEAD_AFTER: Duration = Duration::from_secs(30);
-/// A node becomes a voter or the leader only if its last contact with the current leader is at most this old.
+/// How long a node counts as responsive after the Raft leader's last contact with it. Only a responsive node can be
+/// promoted to voter or be handed the leadership.
 pub const HEARD_WITHIN: Duration = Duration::from_secs(3);
 /// A node becomes a voter only if its log is at most this many entries behind.
 pub const BEHIND_MAX: u64 = 1000;
 /// Clusters of up to this many nodes have 3 voters by default; larger clusters have 5.
 const SMALL_CLUSTER: usize = 4;
 
-/// A member of the metadata log, as its leader sees it.
+/// A member of the Raft group that replicates the metadata, as the Raft leader sees the member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
-    /// The id of the data directory with which the node became a member.
+    /// The id of the node's data directory, as recorded when the node joined.
     pub disk: DiskId,
     /// The address that other nodes connect to.
     pub at: Endpoint,
@@ -138,8 +139,8 @@ impl View {
         alive * 2 > voters.len()
     }
 
-    /// Checks whether the node can be removed. If so, the caller keeps the node in `leaving` until the removal is
-    /// complete.
+    /// Checks whether the node can be removed from the cluster. This method does not start the removal: adding the node
+    /// to the `leaving` field does.
     ///
     /// # Errors
     /// When the node cannot be removed, with the reason.
@@ -180,9 +181,10 @@ impl View {
         others.min_by_key(|(id, node)| (node.behind.unwrap_or(u64::MAX), **id)).map(|(id, _)| *id)
     }
 
-    /// Returns a voter that can take over from a leader whose disk is full. A voter that has stored every log entry is
-    /// assumed to have disk space. A new leader can commit only if a majority of the voters have space, so the result
-    /// is `None` without such a majority.
+    /// Returns a voter that can take over from a leader whose disk is full.
+    ///
+    /// Returns `None` unless a majority of the voters have free disk space, because a new leader could not commit
+    /// otherwise. Free space is inferred: a voter that managed to append every log entry is assumed to have some.
     fn successor_with_space(&self) -> Option<NodeId> {
         let has_space = |(id, node): &(&NodeId, &Node)| {
             **id != self.leader && node.votes && node.silent < HEARD_WITHIN && node.behind == Some(0)
@@ -229,7 +231,8 @@ impl View {
     }
 }
 
-/// Returns what to change now; `None` when nothing is to be done, or nothing can be done yet.
+/// Returns the next change to the Raft group's membership or leadership. Returns `None` if no change is needed, or if
+/// none is possible yet.
 pub fn next(view: &View) -> Option<Step> {
     assert!(view.nodes.contains_key(&view.leader), "a leader is a member of its own log");
     if view.is_changing {

@@ -1,4 +1,5 @@
-//! Tests of single decisions, and of random clusters in which nodes die, return, join and leave.
+//! Tests of how the Raft leader chooses membership changes. Some tests use random clusters in which nodes die, return,
+//! join and leave.
 
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};

@@ -111,8 +111,9 @@ fn new_replicas(
     site.place(basis.placement, &NewPartitions { topic: id, first: PartitionIndex(0), count, factor })
 }
 
-/// The input to replica placement: the nodes that can take replicas, and their load. The load includes the topics
-/// planned so far.
+/// The input to replica placement: the nodes that can take new replicas, and each node's load.
+///
+/// When a request creates several topics, the load includes the request's topics that were already placed.
 pub(crate) struct Site {
     pub nodes: Vec<NodeView>,
     pub load: Load,

@@ -149,7 +149,7 @@ impl Results {
     }
 }
 
-/// A request and its progress through the metadata log.
+/// The metadata commands that carry out one request, and the request's results so far.
 #[derive(Debug)]
 pub struct Plan {
     pub terms: Terms,
@@ -158,16 +158,21 @@ pub struct Plan {
     sets_level: bool,
     /// The result of each item of the request; `None` until it is known.
     slots: Vec<Option<Result<Done, Refusal>>>,
-    /// Indexes of the items whose results are tentative, because they depend on an uncommitted log entry.
+    /// Indexes into `slots` of the results that depend on an uncommitted metadata log entry.
     tentative: Vec<usize>,
-    /// The partition of each item in a leader election request; `None` for other requests. If the request lists no
-    /// partitions, this starts as `None`, and planning fills in the partitions that need an election.
+    /// The partitions that an ElectLeaders request applies to, in the order of their results. Unused for other
+    /// requests.
+    ///
+    /// If the request names no partitions, the planner sets this field to the partitions that need an election.
     partitions: Option<Vec<PartitionRef>>,
     /// Steps that are still to be proposed, in order.
     steps: VecDeque<Step>,
 }
 
-/// One command of a plan. `slots[i]` is the index of the request item that gets the command's `i`th result.
+/// One metadata command that carries out part of a request.
+///
+/// The command covers some of the request's items, such as topics. `slots` lists the indexes of these items in the
+/// request, in the order of the command's results.
 #[derive(Debug)]
 pub struct Step {
     pub command: Command,
@@ -187,7 +192,9 @@ enum Done {
 }
 
 impl Plan {
-    /// Plans a request. Do not pass group, transaction or producer id requests: they need no plan.
+    /// Translates a request into the metadata commands that carry it out.
+    ///
+    /// The request must not be `Group`, `Transaction`, `TxnOffsets` or `NewProducerId`.
     pub fn new(request: &Request, basis: &mut Basis<'_>) -> Self {
         let mut plan = Self::of(request);
         match request {
@@ -237,7 +244,7 @@ impl Plan {
         plan
     }
 
-    /// Returns a plan without any step.
+    /// Returns the initial plan for `request`, with no commands and no results yet.
     fn of(request: &Request) -> Self {
         let terms = Terms::of(request);
         let partitions = match request {
@@ -276,7 +283,9 @@ impl Plan {
         self.slots[slot] = Some(Err(refusal));
     }
 
-    /// Returns the next step to propose. Skips and drops steps whose request items all have a result already.
+    /// Returns the next metadata command to propose.
+    ///
+    /// Commands that are no longer needed are dropped, such as a command for a topic that was already refused.
     pub fn next_step(&mut self) -> Option<&Step> {
         while let Some(step) = self.steps.front()
             && step.slots.iter().all(|&slot| self.slots[slot].is_some())
@@ -291,9 +300,10 @@ impl Plan {
         self.steps.pop_front()
     }
 
-    /// Puts the `held` steps back at the front of the plan. These steps were left out of a proposal because a dry run
-    /// showed that they would change nothing. Call this if the proposal failed or its outcome differed from the dry
-    /// run: the steps may now be needed.
+    /// Requeues skipped commands, ahead of the request's other commands.
+    ///
+    /// A command is skipped if it would change nothing after the pending metadata log entry. Call this if that entry
+    /// fails or does not have the predicted effect.
     pub fn put_back(&mut self, held: Vec<(Step, Outcome)>) {
         for (step, _) in held.into_iter().rev() {
             self.steps.push_front(step);
@@ -333,25 +343,29 @@ impl Plan {
         }
     }
 
-    /// Marks all results so far as tentative. Call this if the plan was made from metadata that already includes the
-    /// predicted changes of an uncommitted log entry. The results are valid only if that prediction is right.
+    /// Marks the request's current results as tentative, because they depend on an uncommitted metadata log entry.
+    ///
+    /// For example, "topic already exists" is tentative until the entry that creates the topic commits.
     pub fn rely_on_entry(&mut self) {
         self.tentative = (0..self.slots.len()).filter(|&slot| self.slots[slot].is_some()).collect();
     }
 
-    /// Makes the tentative results final. Call this when the log entry that they depend on was applied as predicted.
+    /// Makes the request's tentative results final. Call this once the metadata log entry that they depend on has been
+    /// applied as predicted.
     pub fn confirm(&mut self) {
         self.tentative.clear();
     }
 
-    /// Replaces tentative results with `refusal`, because the log entry did not have its predicted outcome.
+    /// Replaces the request's tentative results with an error. Call this if the metadata log entry that they depend on
+    /// was not applied as predicted.
     pub fn retract(&mut self, refusal: &Refusal) {
         for slot in self.tentative.drain(..) {
             self.slots[slot] = Some(Err(refusal.clone()));
         }
     }
 
-    /// Refuses all items without a final result, and drops the remaining steps.
+    /// Fails the rest of the request, and drops the commands that are not yet proposed. Items (such as topics) that
+    /// already have a final result keep it. All other items get the error `refusal`.
     pub fn give_up(&mut self, refusal: &Refusal) {
         self.retract(refusal);
         self.steps.clear();
@@ -360,7 +374,8 @@ impl Plan {
         }
     }
 
-    /// Whether any item has a result, or the request has no items.
+    /// Whether at least one of the request's items (such as topics) already has a result. Also returns `true` for an
+    /// empty request.
     pub fn has_results(&self) -> bool {
         self.slots.is_empty() || self.slots.iter().any(Option::is_some)
     }
@@ -375,9 +390,12 @@ impl Plan {
         (self.terms.reply)(Results { items, partitions: self.partitions })
     }
 
-    /// Splits a replica assignment that is too large for one command. Adds a `Stage` step to the plan for every part
-    /// but the last. Returns the number of partitions in those steps, and the last part, which goes into the final
-    /// command.
+    /// Splits a replica assignment into chunks that each fit into one metadata command.
+    ///
+    /// Each chunk but the last is added to the plan as a `Stage` command, which stores the chunk for later use. The
+    /// caller puts the last chunk into the command that creates the partitions.
+    ///
+    /// Returns `(number of partitions in the earlier chunks, last chunk)`.
     fn stage(
         &mut self,
         by: NodeId,

@@ -8,9 +8,10 @@ use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::request::{Refusal, Why};
 use highwater_metadata::security::SecurityChange;
 
-/// Number of ACLs that can be checked against a DeleteAcls filter in about the time that one partition change takes.
-/// This converts a filter's cost into partitions, so that it counts toward `ENTRY_PARTITIONS_MAX`. That limit keeps a
-/// metadata log entry quick to apply.
+/// Number of ACLs scanned by DeleteAcls that count as one partition change.
+///
+/// The work in a metadata log entry is capped, and the cap is measured in partition changes. Scanning this many ACLs
+/// takes about as long as one such change.
 const ACLS_PER_PARTITION: usize = 100;
 
 pub(super) fn changes(plan: &mut Plan, changes: &[SecurityChange], image: &Image) {

@@ -80,7 +80,7 @@ impl Group {
         })
     }
 
-    /// Whether the joining member offers a protocol that every classic member supports.
+    /// Whether a JoinGroup request offers an assignor that all current JoinGroup-based members support.
     fn supports(&self, join: &Join) -> bool {
         let others = || self.members.values().filter_map(|member| member.kept.classic.as_ref());
         let has = |classic: &ClassicProtocols, name: &str| classic.protocols.iter().any(|(n, _)| n == name);

@@ -41,7 +41,8 @@ use highwater_metadata::image::Image;
 pub const SESSION: Duration = Duration::from_secs(45);
 /// The longest interval between a member's heartbeats.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(5);
-/// Minimum number of heartbeats that a member sends per session timeout. Kafka's defaults also give 9 (45 s / 5 s).
+/// The heartbeat interval is at most the session timeout divided by this number. Kafka's defaults have the same ratio:
+/// 45 s to 5 s.
 const HEARTBEATS_PER_SESSION: u32 = 9;
 /// Estimated bytes that each subscribed partition adds to the group's stored state. Used to check the group size limit.
 const PARTITION_BYTES: usize = 20;
@@ -68,8 +69,11 @@ struct Member {
     /// The member's persistent state, which is or will be stored in the metadata log.
     kept: Arc<ConsumerMember>,
     expires: Instant,
-    /// The member's deadline to revoke partitions. For a classic-protocol member, the deadline to
-    /// send JoinGroup or SyncGroup.
+    /// The deadline for the member's next step in a rebalance. A member that misses the deadline is removed. The group
+    /// can mix members of both protocols, and the step depends on the protocol:
+    ///
+    /// - A consumer-protocol member must release its revoked partitions.
+    /// - A classic-protocol member must send JoinGroup or SyncGroup.
     act_until: Option<Instant>,
     rights: Rights,
     reports: Reports,
@@ -113,7 +117,8 @@ struct Unsaved {
     is_whole: bool,
     has_changed: bool,
     members: BTreeSet<String>,
-    /// The changes that were proposed to the metadata log, and whose outcome is not known yet.
+    /// The earlier changes that are now being written to the metadata log. The other fields hold the changes made since
+    /// that write began.
     storing: Option<Box<Unsaved>>,
 }
 
@@ -182,8 +187,9 @@ impl Group {
         group
     }
 
-    /// Creates a group that has been empty since the wall-clock time `since_ms`. Its first update to the metadata log
-    /// overwrites any state stored under the same group id.
+    /// Creates an empty group. When first saved, the group replaces any stored group with the same id.
+    ///
+    /// `since_ms` is the wall-clock time at which the group became empty.
     pub fn new(session: Duration, since_ms: i64) -> Self {
         let mut group = Self { session, since_ms, ..Self::default() };
         group.unsaved.is_whole = true;

@@ -1,11 +1,16 @@
-//! Tracks the partitions that are assigned to a member but that its heartbeats have not yet reported as owned.
+//! Tracks which assigned partitions a group member has not yet confirmed. A member confirms a partition by listing it
+//! as owned in a heartbeat. This module does no I/O.
 //!
-//! This module does no I/O. A client reports a new partition only after the application has accepted the assignment.
-//! Until then the client may repeat an older report. That report lacks the partition, as if the client had released the
-//! partition. To avoid this confusion, the coordinator revokes a partition only after the member has reported it.
+//! The tracking prevents this race:
 //!
-//! The coordinator waits for one rebalance timeout at most. It does not wait for a member that has sent no report since
-//! it joined or since the coordinator took over, because that member may never send one.
+//! 1. The coordinator assigns partition P to a member, and soon afterwards revokes P.
+//! 2. The application has not accepted the assignment yet, so the client's heartbeat still omits P.
+//! 3. The coordinator wrongly concludes that the client has released P.
+//!
+//! The coordinator therefore delays revoking P until the member has confirmed P, for at most one rebalance timeout.
+//!
+//! Some members never list their partitions. The delay therefore applies only to members that have sent a list to this
+//! coordinator since joining.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +23,8 @@ pub struct Reports {
     /// The assigned partitions that no heartbeat has yet reported as owned. `None` until the member first sends a list
     /// of owned partitions.
     unreported: Option<BTreeSet<(TopicId, u32)>>,
-    /// When the coordinator stops waiting for the member to report its partitions as owned.
+    /// The deadline for the member to confirm its assigned partitions in a heartbeat. Revocation is delayed until then
+    /// at most.
     wait_until: Option<Instant>,
 }
 
@@ -46,17 +52,20 @@ impl Reports {
             each(new).filter(|partition| is_new(partition) || unreported.contains(partition)).collect();
     }
 
-    /// Whether the member's reports show that it may have missed its current assignment. The coordinator then sends the
-    /// assignment again, because librdkafka does not ask for it after a heartbeat has timed out.
+    /// Whether the member's heartbeats suggest that it has missed its current assignment. The coordinator must then
+    /// resend the assignment, because librdkafka does not ask again after a heartbeat times out.
+    ///
+    /// `revoking` holds the partitions that the member has yet to release.
     pub fn is_behind(&self, revoking: &Partitions) -> bool {
         self.unreported.as_ref().is_some_and(|unreported| !unreported.is_empty() || !revoking.is_empty())
     }
 
-    /// Whether revoking the partitions in `revoking` must wait, because the member has not yet reported them as owned.
-    /// If this call starts the wait, the wait ends at `deadline`.
+    /// Whether to delay revoking partitions, because the member has not yet confirmed receiving them. Until it
+    /// confirms, a heartbeat that omits a partition could be mistaken for its release.
     ///
-    /// Only topics for which `is_subscribed` is true count. A client does not look up other topics, so it may never
-    /// report their partitions.
+    /// - `deadline` limits the delay, if this call starts one.
+    /// - `is_subscribed` selects the topics to wait for. A client may never confirm partitions of a topic that it does
+    ///   not subscribe to.
     pub fn must_wait(
         &mut self,
         now: Instant,

@@ -40,12 +40,13 @@ pub fn compile(pattern: &str) -> Option<Regex> {
 /// member if the member lacks permission for it.
 #[derive(Debug, Default, PartialEq)]
 pub enum Rights {
-    /// The permissions are unknown, because the member has not yet sent a heartbeat to this coordinator. If the cluster
-    /// has ACLs, a matching topic is allowed only if it is already in the member's target assignment.
+    /// The member has not yet sent a heartbeat to this coordinator, so its ACLs cannot be checked. If the cluster has
+    /// ACLs, the member keeps the topics already assigned to it, but its regex adds no others.
     #[default]
     Unknown,
     All,
-    /// The member may get a topic only if the ACLs grant `Describe` on it. The field identifies the member's client.
+    /// A topic is assigned to the member only if the ACLs grant `Describe` on the topic. The `Subject` is the client
+    /// identity that the ACLs are checked against.
     Of(Arc<Subject>),
 }
 
@@ -56,10 +57,10 @@ pub struct Topics {
     /// The metadata revision from which `all` was computed.
     revision: Revision,
     patterns: BTreeMap<String, BTreeSet<TopicId>>,
-    /// The earliest time at which regex subscriptions are matched against new topics again.
+    /// The earliest time of the next refresh of regex subscriptions. A refresh matches each regex against all topics.
     patterns_due: Instant,
-    /// Maps a member id to the permitted topics that match the member's regex. A member has an entry only if the ACLs
-    /// forbid some of the matching topics.
+    /// For each member id, the topics that match the member's regex and that the ACLs allow. A member has no entry if
+    /// the ACLs allow every matching topic.
     restricted: BTreeMap<String, BTreeSet<TopicId>>,
 }
 
@@ -108,8 +109,8 @@ impl Topics {
         has_changed
     }
 
-    /// Returns the topics that match the member's regex and that `rights` permits. Returns `None` if `rights` excludes
-    /// none of the matching topics.
+    /// Filters the topics that match the member's regex by the member's permissions (`rights`), and returns the
+    /// permitted topics. Returns `None` if no filtering is needed, because every matching topic is permitted.
     fn restrict(&self, image: &Image, member: &ConsumerMember, rights: &Rights) -> Option<BTreeSet<TopicId>> {
         let (matching, acls) = (self.patterns.get(&member.pattern)?, &image.security.acls);
         let may_get = |id: &TopicId| match rights {

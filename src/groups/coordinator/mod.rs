@@ -84,14 +84,14 @@ pub struct GroupOffset {
     pub offset: i64,
 }
 
-/// The request or group removal, if any, that waits for an append to the offsets topic.
+/// Identifies what is waiting for an append to the offsets topic to complete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Waiter {
     /// A client's OffsetCommit request, with its arrival time.
     Commit(AskId, Instant),
     /// A client's request to delete offsets. The request's results are collected in `Coordinator::partial`.
     Delete(AskId),
-    /// The removal of a group. It continues once the append has deleted the group's offsets.
+    /// A group deletion, which waits until tombstones are written for the group's offsets.
     Remove,
     /// A request to end a transaction by appending a commit or abort marker.
     Marker(AskId),
@@ -103,14 +103,14 @@ enum Waiter {
 struct Fetch {
     ask: AskId,
     index: PartitionIndex,
-    /// The response waits until [`Slot::ended`] reaches this value. That counter is the number of completed commits in
-    /// partition `index` of the offsets topic.
+    /// The response is held until [`Slot::ended`] reaches this value. That counter counts the finished writes to the
+    /// group's partition of the offsets topic.
     after: u64,
     fetch: FetchOffsets,
     requires_stable: bool,
 }
 
-/// The group coordinator for the partitions of the offsets topic ("slots") that this node leads.
+/// The group coordinator. It serves a group if this node leads the group's partition of `__consumer_offsets`.
 #[derive(Debug)]
 pub struct Coordinator {
     node: NodeId,
@@ -125,7 +125,7 @@ pub struct Coordinator {
     now: Instant,
     wall_ms: i64,
     slots: BTreeMap<PartitionIndex, Slot<Waiter>>,
-    /// The partitions of the offsets topic that have a shard operation to submit, now or after a backoff.
+    /// The partitions of the offsets topic that have a read or append to send, now or after a backoff.
     active: BTreeSet<PartitionIndex>,
     /// The latest cluster metadata; empty while this node is not participating in the cluster.
     image: Image,
@@ -152,9 +152,11 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// Creates a coordinator without groups. `lease` is the duration of a leadership lease: how long a deposed
-    /// coordinator may keep serving its groups. `first_delay` is how long a group's first rebalance waits for more
-    /// members.
+    /// Creates a coordinator without groups.
+    ///
+    /// - `lease`: the length of a node's leadership lease. After a failover, members get this much extra time to send a
+    ///   heartbeat.
+    /// - `first_delay`: how long a group's first rebalance waits for more members.
     pub fn new(node: NodeId, lease: Duration, first_delay: Duration) -> Self {
         Self {
             node,

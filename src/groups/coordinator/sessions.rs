@@ -1,5 +1,7 @@
-//! This module lets group members stay in their groups and keep consuming while the coordinator is unavailable. It does
-//! no I/O.
+//! Keeps group members from being evicted during a failover.
+//!
+//! A coordinator suspends session timeouts while it has no leadership lease, and accepts classic heartbeats while it
+//! loads its groups. This module does no I/O.
 
 use std::time::Duration;
 
@@ -9,16 +11,19 @@ use highwater_shards::time::Instant;
 
 use super::Coordinator;
 
-/// How long a node answers OffsetFetch with `Loading` while it has no leadership lease from the controller. After that
-/// it answers `NotCoordinator`. The time counts from the lease's expiry or the last metadata change, whichever is
-/// later.
+/// How long a node without a leadership lease answers OffsetFetch with `Loading` instead of `NotCoordinator`. After
+/// `NotCoordinator`, librdkafka would not consume its new partitions until the next rebalance.
+///
+/// The time counts from the lease's expiry or the last metadata change, whichever is later.
 const LEASE_EXPECTED_FOR: Duration = Duration::from_secs(10);
 
 impl Coordinator {
-    /// Sets the expiry of this node's leadership lease; `None` means no limit. Call it after [`Self::set_time`].
+    /// Sets the time at which this node's leadership lease expires. `None` means that the lease never expires. Call
+    /// this after [`Self::set_time`].
     ///
-    /// Without a lease, the node refuses heartbeats and may already be deposed, so it suspends its timers and expires
-    /// no members. When the node regains a lease, all member deadlines restart, as after a coordinator failover.
+    /// Once the lease has expired, the node refuses heartbeats and may already be deposed. The node therefore suspends
+    /// its timers and expires no members. When the lease is renewed, all member deadlines restart, as after a
+    /// coordinator failover.
     pub fn set_lease(&mut self, until: Option<Instant>) {
         let had_lease = self.has_lease();
         self.lease_until = until;
@@ -32,14 +37,15 @@ impl Coordinator {
         self.lease_until.is_none_or(|until| until > self.now)
     }
 
-    /// Checks that this node may answer an OffsetFetch request for the group. `leads` is false if the node has no
-    /// leadership lease. Such a node answers `Loading` for a while (`LEASE_EXPECTED_FOR`). Then it answers
-    /// `NotCoordinator`, so that clients look for another coordinator.
+    /// Checks that this node may answer an OffsetFetch request for the group. `leads` tells whether the node holds a
+    /// leadership lease.
     ///
-    /// During a controller failover, it is normal for a node to have no lease for a moment. The new controller first
-    /// commits pending assignments, and only then grants leases. In between, members get their assignments and fetch
-    /// offsets. librdkafka retries if the answer is `Loading`. If the answer were `NotCoordinator`, librdkafka would
-    /// not consume its new partitions until the next rebalance.
+    /// A node without a lease first answers `Loading`. After a grace period it answers `NotCoordinator`, so that
+    /// clients look for another coordinator.
+    ///
+    /// The grace period covers a controller failover, during which members may fetch offsets before the node has a new
+    /// lease. librdkafka retries after `Loading`. After `NotCoordinator`, librdkafka would not consume its newly
+    /// assigned partitions until the next rebalance.
     pub(super) fn check_fetch(&self, group: &str, leads: bool) -> Result<(), GroupError> {
         let contact = self.lease_until.map_or(self.image_at, |until| until.max(self.image_at));
         if !leads && self.now >= contact + LEASE_EXPECTED_FOR {

@@ -17,9 +17,10 @@ use crate::slot::{Commit, Txn};
 impl Coordinator {
     /// Commits offsets as part of the transaction of `producer`. The reply is [`GroupReply::CommitOffsets`].
     ///
-    /// The caller must first verify the transaction with the transaction coordinator.
-    /// - `stamp` is the logical timestamp from the transaction coordinator's reply. It shows whether that reply is
-    ///   newer than the producer's last transaction marker.
+    /// The caller must first have the transaction coordinator verify that the transaction is open.
+    ///
+    /// - `stamp` comes from the reply to that verification. It lets the partition refuse the write if the transaction
+    ///   has ended since.
     /// - `epoch` is the leader epoch that the group's offsets partition had when the verification began.
     pub fn commit_in_transaction(
         &mut self,
@@ -58,9 +59,10 @@ impl Coordinator {
         }
     }
 
-    /// Appends a transaction marker to partition `index` of the offsets topic. This node must lead that partition in
-    /// `epoch`. The reply is [`GroupReply::CommitOffsets`]. It is sent once the transaction's offsets are applied
-    /// (commit) or dropped (abort).
+    /// Appends a transaction's commit or abort marker to a partition of `__consumer_offsets`. Fails unless this node
+    /// leads the partition in the given leader epoch.
+    ///
+    /// The reply is [`GroupReply::CommitOffsets`], sent once the marker has taken effect.
     pub fn end_transaction(&mut self, ask: AskId, index: PartitionIndex, epoch: LeaderEpoch, ending: Ending) {
         match self.slots.get_mut(&index).filter(|slot| slot.epoch == epoch && slot.is_ready()) {
             Some(slot) => {
@@ -75,7 +77,8 @@ impl Coordinator {
         }
     }
 
-    /// Applies the next record or transaction marker from the log of offsets partition `index`.
+    /// Applies a record or transaction marker that was read from the offsets topic. `index` is the partition that it
+    /// came from.
     pub(super) fn replay(&mut self, index: PartitionIndex, logged: Logged<Change>) {
         match logged {
             Logged::Plain(change) => {

@@ -187,7 +187,7 @@ impl World {
         }
     }
 
-    /// Lets shards and the metadata log answer until nothing is left to do.
+    /// Runs the coordinator's pending reads, appends and metadata proposals against the fakes, until none is left.
     fn work(&mut self) {
         self.wind();
         while self.answers {

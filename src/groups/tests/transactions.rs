@@ -30,7 +30,7 @@ fn bumped(producer: Producer) -> Producer {
 }
 
 impl Rig {
-    /// Returns a coordinator with a producer whose transaction is ongoing.
+    /// Sets up a test with one open transaction. Returns the test rig and the transaction's producer.
     fn ongoing() -> (Self, Producer) {
         let mut rig = Self { world: World::new(), txns: TxnCoordinator::default(), ids: 0.. };
         rig.elect(1, Some(1));

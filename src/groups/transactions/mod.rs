@@ -39,7 +39,11 @@ struct No(u64);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
-    /// This timer times out the transaction, resends its markers, or expires an idle transactional id.
+    /// The timer for the current state of a transactional id. The action on expiry depends on the state:
+    ///
+    /// - An ongoing transaction is aborted.
+    /// - A committing or aborting transaction resends its markers.
+    /// - An idle transactional id is deleted.
     State(No),
     /// This timer fails requests that have waited too long.
     Requests(No),
@@ -51,16 +55,19 @@ struct Entry {
     id: Arc<str>,
     slot: PartitionIndex,
     txn: Option<Transaction>,
-    /// A counter that is incremented on each change to `txn`. The field `stored` is the newest version that has reached
-    /// the log.
+    /// The version of the in-memory transaction state (`txn`). Each update that must be written to the log increments
+    /// the version.
     version: u64,
+    /// The newest `version` that has reached the log.
     stored: u64,
-    /// The value of `version` when `txn` entered its current state.
+    /// The value of `version` at the transaction's last state transition. Commit or abort markers wait until this
+    /// version is stored in `__transaction_state`.
     entered: u64,
-    /// Held replies, each with the version of `txn` that must be stored before the reply is sent.
+    /// Replies that wait for a write to `__transaction_state`. Each reply is sent once `stored` reaches the reply's
+    /// `u64`.
     held: VecDeque<(u64, AskId, TxnResult)>,
-    /// The requests that wait for the markers to be written. They are kept instead of being refused, which spares the
-    /// client a retry backoff.
+    /// Requests that arrived while the transaction was committing or aborting. They run once it completes, which spares
+    /// the client a retry backoff.
     blocked: Vec<(AskId, TxnStep)>,
     marking: Option<Marking>,
 }
@@ -82,7 +89,7 @@ pub struct Markers {
     pub node: NodeId,
     /// The transaction marker to append to each partition.
     pub ending: Ending,
-    /// The partitions with their leader epochs.
+    /// The partitions to write the commit or abort marker to, each with its leader epoch.
     pub partitions: Vec<(PartitionId, LeaderEpoch)>,
 }
 
@@ -106,18 +113,20 @@ pub struct TxnCoordinator {
     now: Instant,
     wall_ms: i64,
     image: Image,
-    /// The partitions of `__transaction_state` that this node leads. Each write is tagged with the transactional id's
-    /// key in `entries` and with the `Entry::version` being written.
+    /// The partitions of `__transaction_state` that this node leads.
+    ///
+    /// Each pending write is tagged with `(handle of the transactional id, version of its state)`.
     slots: BTreeMap<PartitionIndex, Slot<(No, u64), Stored>>,
-    /// The partitions of `__transaction_state` that may have a shard operation to submit, now or after a backoff.
+    /// The partitions of `__transaction_state` for which this coordinator may have a read or append to send, now or
+    /// after a backoff.
     active: BTreeSet<PartitionIndex>,
     /// The transactional ids with unwritten changes, by partition of `__transaction_state`. The next append to that
     /// partition writes their state.
     dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
     entries: BTreeMap<No, Entry>,
     numbers: BTreeMap<Arc<str>, No>,
-    /// The last value of a counter that supplies both the keys of `entries` and the serial numbers of `Stamp`s (logical
-    /// timestamps).
+    /// The last value of a counter that issues unique, increasing numbers. They serve as handles for transactional ids,
+    /// and as logical timestamps.
     last: u64,
     last_op: u64,
     ids: Vec<ProducerId>,
@@ -140,7 +149,8 @@ impl TxnCoordinator {
         }
     }
 
-    /// Applies new metadata: loads the slots that this node (`node`) now leads, and unloads the others.
+    /// Applies new metadata. Starts loading the partitions of `__transaction_state` that this node (`node`) now leads,
+    /// and unloads the other partitions.
     pub fn on_image(&mut self, node: NodeId, image: &Image) {
         let (led, before) = (led_by(node, image.transactions_topic()), self.slots.len());
         self.slots.retain(|index, slot| led.get(index) == Some(&(slot.partition, slot.epoch)));

@@ -11,18 +11,21 @@ use super::rules::Rules;
 use super::{Markers, Marking, No, Timer, TxnCoordinator};
 use crate::AskId;
 
-/// How long requests wait without progress before they are refused with a retriable error.
+/// How long a producer's requests may go without progress before they fail with a retriable error. A request waits for
+/// a transaction log write or for transaction markers.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// Retry interval for markers. A marker is resent if its write failed or its partition has a new leader.
 const RETRY: Duration = Duration::from_millis(50);
 /// How long an idle transactional id is kept (Kafka's `transactional.id.expiration.ms`).
 const EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Returns how long the timer of `txn` runs, and when it started (in ms since the Unix epoch). What happens when the
-/// timer fires depends on the state:
-/// - an ongoing transaction is aborted;
-/// - a committing or aborting transaction resends its markers;
-/// - an idle transactional id expires.
+/// Returns `(timeout, start)` for the transaction's current state. The start is in ms since the Unix epoch.
+///
+/// After the timeout:
+///
+/// - An ongoing transaction is aborted.
+/// - A committing or aborting transaction resends its markers.
+/// - An idle transactional id expires.
 fn lifetime(txn: &Transaction) -> (Duration, i64) {
     match txn.state {
         TxnState::Ongoing => (Duration::from_millis(txn.timeout_ms.into()), txn.started_ms),
@@ -32,9 +35,9 @@ fn lifetime(txn: &Transaction) -> (Duration, i64) {
 }
 
 impl TxnCoordinator {
-    /// Resumes a transactional id that was loaded after a failover: sets its timer and continues any unfinished commit
-    /// or abort. The timer is shortened by the wall-clock time that has already elapsed. No other timeout depends on
-    /// the wall clock.
+    /// Takes over a transactional id after a coordinator failover, and continues any unfinished commit or abort.
+    ///
+    /// The id's timeout keeps its original start, measured by the wall clock. No other timeout depends on that clock.
     pub(super) fn take_over(&mut self, no: No) {
         if let Some((lasts, since_ms)) = self.entries[&no].txn.as_ref().map(lifetime) {
             let passed =
@@ -124,8 +127,9 @@ impl TxnCoordinator {
         self.send_markers(no);
     }
 
-    /// Sends the marker to each remaining partition, unless a request to that partition's current leader is in flight.
-    /// Deleted partitions need no marker.
+    /// Sends the transaction's commit or abort marker to each partition that still lacks it.
+    ///
+    /// Skips deleted partitions, and partitions whose current leader already has the marker in flight.
     fn send_markers(&mut self, no: No) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let Some(Marking { ending, left }) = &mut entry.marking else { return };

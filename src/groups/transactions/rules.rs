@@ -25,7 +25,9 @@ pub struct Rules<'a> {
     pub ids: &'a mut Vec<ProducerId>,
 }
 
-/// Returns the producer id and epoch for the producer's next transaction.
+/// Returns the producer id and epoch that the producer must use from now on.
+///
+/// A producer that has run out of epochs gets a new id, `txn.next_id`, with epoch 0.
 fn current(txn: &Transaction) -> Producer {
     txn.next_id.map_or(txn.producer, |id| Producer { id, epoch: ProducerEpoch(0) })
 }
@@ -40,8 +42,10 @@ fn check(txn: Option<&mut Transaction>, producer: Producer) -> Result<&mut Trans
 }
 
 impl Rules<'_> {
-    /// Applies a producer's request. The reply to a successful `Add` or `Verify` carries `stamp`, which lets a
-    /// partition's leader tell whether the reply is newer than the producer's last commit or abort marker.
+    /// Applies a producer's request to the state of its transactional id.
+    ///
+    /// `stamp` is the current logical time. It is returned when partitions are added or verified, so that their leaders
+    /// can detect a stale reply.
     pub fn apply(&mut self, txn: &mut Option<Transaction>, step: &TxnStep, stamp: Stamp) -> TxnResult {
         let verified = |()| TxnReply::Verified(stamp);
         match *step {
@@ -186,8 +190,9 @@ impl Rules<'_> {
         (txn.state, txn.updated_ms) = (state, self.wall_ms);
     }
 
-    /// Bumps the producer epoch to fence the current producer. If `previous` is set, a producer with that old id and
-    /// epoch can still get the new epoch through InitProducerId.
+    /// Bumps the producer epoch, which fences requests that use the old epoch.
+    ///
+    /// `previous` is the old producer id and epoch, if the producer may still use them to retry or recover.
     fn bump(&mut self, txn: &mut Transaction, previous: Option<Producer>) -> Result<(), TxnError> {
         let epoch = ProducerEpoch(txn.producer.epoch.0 + 1).min(EPOCH_MAX);
         if epoch == EPOCH_MAX {

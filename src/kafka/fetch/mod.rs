@@ -1,15 +1,16 @@
-//! A Fetch request reads from the shards that own the partitions. The response is sent when there are enough bytes,
-//! when a partition has an error, or when the client's maximum wait is over. Record bytes are sent without being
-//! copied.
+//! Handles Fetch requests by reading from the shards that own the partitions. The response is sent when there are
+//! enough bytes, when a partition has an error, or when the client's maximum wait is over. Record bytes are sent
+//! without being copied.
 //!
-//! A client that sends its rack can fetch from followers (KIP-392). Other clients read from leaders only.
-//! - A leader in another rack redirects the client to an in-sync follower in the client's rack. The leader must know
-//!   that the follower has the requested offset.
-//! - Any in-sync follower serves such a client, up to the follower's own high watermark.
+//! Clients read from leaders, unless they send their rack (KIP-392). For a client that sends its rack:
+//!
+//! - If the leader is in a different rack, it redirects the client to an in-sync follower in the client's rack. The
+//!   leader must know that the follower has the requested offset.
+//! - Any in-sync follower serves the client, up to the follower's own high watermark.
 //! - If a follower rejects the fetch, the client falls back to the leader.
 //!
-//! This module is pure and runs on the shard core that has the client's connection. With [`sessions`], a request reads
-//! only the partitions that may have changed.
+//! A request in an incremental fetch session (KIP-227) reads only the partitions that may have changed. See
+//! [`sessions`].
 //!
 //! The client's size limit for the response is a byte budget, which the partitions use in request order. Each read
 //! reserves part of the budget, and returns the unused bytes when it completes. Once the budget is spent, the remaining
@@ -17,6 +18,8 @@
 //!
 //! A consumer must always make progress. If the response would otherwise have no records, it includes one whole batch
 //! even if that batch exceeds the size limits.
+//!
+//! This module is pure and runs on the shard core that has the client's connection.
 
 mod sessions;
 pub(super) mod state;
@@ -62,8 +65,11 @@ pub(super) struct Fetch {
     held: usize,
     reading: usize,
     watching: usize,
-    /// Whether to respond without waiting for more records, because a partition has an error, a preferred read replica,
-    /// or records that did not fit.
+    /// Whether to respond without waiting for more records. Any of these conditions sets the flag:
+    ///
+    /// - A partition has an error.
+    /// - The client is redirected to a preferred read replica.
+    /// - A partition has more records than the request's byte limits allow.
     complete: bool,
 }
 
@@ -91,7 +97,8 @@ struct Partition {
     /// The follower that the client should read from instead.
     preferred: Option<NodeId>,
     high_watermark: i64,
-    /// The last stable offset, if it is below the high watermark.
+    /// The first offset of the oldest open transaction, which Kafka calls the last stable offset. `None` means that the
+    /// last stable offset equals the high watermark.
     first_unstable: Option<Offset>,
     aborted: Vec<Aborted>,
     log_start: i64,
@@ -200,10 +207,12 @@ impl Fetch {
         self.partitions.push(partition);
     }
 
-    /// Decides which replicas may serve `partitions[first..]`, based on the client's rack (KIP-392).
+    /// Applies the rules for fetching from followers (KIP-392) to `partitions[first..]`. `rack` is the client's rack.
     ///
-    /// - Without a rack, a partition gets an error if this node is its follower.
-    /// - With a rack, a partition gets candidates for the preferred read replica if this node is its leader.
+    /// - If `rack` is empty, only leaders serve the client. Partitions that this node merely follows fail with an
+    ///   error.
+    /// - Otherwise, for each partition that this node leads, the followers in `rack` are noted as possible read
+    ///   replicas.
     ///
     /// This is a separate pass because a request encodes the rack after the partitions.
     fn choose_replicas(&mut self, first: usize, this: NodeId, image: &Image, rack: &str) {
@@ -374,8 +383,8 @@ impl Fetch {
         cx.submit(shard, id, header.token(part), op);
     }
 
-    /// Reads a partition again, because its next batch exceeds the byte limits. The new read returns that batch despite
-    /// the limits.
+    /// Reads a partition again, this time allowing its first batch to exceed the byte limits. Without this read, an
+    /// oversized batch would block the consumer.
     fn force(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header, part: usize) {
         let partition = &mut self.partitions[part];
         if partition.state == State::Watching {

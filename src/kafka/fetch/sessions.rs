@@ -40,8 +40,8 @@ fn following(number: i32) -> i32 {
 }
 
 impl Sessions {
-    /// Opens, continues or closes the connection's fetch session. If there is a session, moves the
-    /// partitions of `fetch` into it.
+    /// Opens, continues or closes the connection's fetch session (KIP-227), as the request demands. If the request
+    /// opens or continues a session, the partitions of `fetch` are moved into that session.
     pub(super) fn enter(
         &mut self,
         cx: &mut Cx<'_, Kafka>,
@@ -95,8 +95,10 @@ impl Sessions {
         }
     }
 
-    /// Handles a watch that has fired. If the watch belongs to a parked partition, queues that partition for reading
-    /// and returns `true`.
+    /// Handles a notification that an idle partition of a fetch session may have new records. Queues the partition for
+    /// reading.
+    ///
+    /// Returns `false` if `token` matches no idle partition.
     pub fn wake(&mut self, conn: ConnId, token: Token) -> bool {
         let Some(session) = self.by_conn.get_mut(&conn) else { return false };
         let Some((key, _)) = session.parked.remove(&token) else { return false };
@@ -160,8 +162,9 @@ impl Session {
 }
 
 impl Fetch {
-    /// Adds to this request every partition of the session that needs a read. Returns whether the session also has
-    /// parked partitions, which are waiting for new records.
+    /// Adds to this request the partitions of its fetch session that may have something new to report.
+    ///
+    /// Returns `true` if the session also has idle partitions, whose new records could still arrive for this request.
     pub(super) fn take_due(&mut self, kafka: &mut Kafka, cx: &Cx<'_, Kafka>, header: &Header) -> bool {
         let due = std::mem::take(&mut kafka.fetch_sessions.of(header).due);
         let session = &kafka.fetch_sessions.by_conn[&header.conn];
@@ -180,8 +183,12 @@ impl Fetch {
         !session.parked.is_empty()
     }
 
-    /// Parks the idle partitions, and queues the others for reading. A parked partition keeps its watch (a subscription
-    /// to new records) after the request ends. Call this before the request's watches are cancelled.
+    /// Hands this request's partitions back to the fetch session.
+    ///
+    /// - An idle partition is "parked": the session takes over the partition's subscription to new records.
+    /// - Every other partition is queued to be read again.
+    ///
+    /// Call this before the request ends, because ending cancels the subscriptions that the request still owns.
     pub(super) fn park(&mut self, kafka: &mut Kafka, header: &Header) {
         let session = kafka.fetch_sessions.of(header);
         let mut served = Vec::new();

@@ -1,4 +1,4 @@
-//! The fetch session state that a shard keeps between requests. This module is pure.
+//! The data structures of incremental fetch sessions (KIP-227). This module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -26,8 +26,8 @@ pub(super) struct Session {
     pub(super) version: i16,
     pub(super) read_committed: bool,
     pub(super) rack: String,
-    /// The metadata revision at which the partitions in `parked` were looked up and their ACLs were checked. When the
-    /// revision changes, all those partitions are read again.
+    /// The metadata revision that the session last saw. A new revision may change leaders or ACLs, so all of the
+    /// session's partitions are then read again.
     pub(super) revision: Revision,
     pub(super) entries: BTreeMap<Key, Entry>,
     /// The partitions to read next, in order.

@@ -1,4 +1,4 @@
-//! AlterConfigs (key 33) and ListConfigResources (74).
+//! Defines the requests and responses of AlterConfigs (API key 33) and ListConfigResources (74).
 
 use super::cluster::AlterConfigsResourceResponse;
 use super::*;

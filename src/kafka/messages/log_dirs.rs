@@ -1,4 +1,4 @@
-//! AlterReplicaLogDirs (key 34) and DescribeLogDirs (35).
+//! Defines the requests and responses of AlterReplicaLogDirs (API key 34) and DescribeLogDirs (35).
 
 use super::*;
 

@@ -44,7 +44,8 @@ macro_rules! default_of {
     };
 }
 
-/// Whether a field is part of the message in a version.
+/// Whether a field exists in the Kafka API version `$v`. `$versions` is the range of versions that have the field, and
+/// defaults to all versions.
 macro_rules! present {
     ($v:ident) => {
         true

@@ -1,4 +1,5 @@
-//! ElectLeaders (key 43), AlterPartitionReassignments (45) and ListPartitionReassignments (46).
+//! Defines the requests and responses of ElectLeaders (API key 43), AlterPartitionReassignments (45) and
+//! ListPartitionReassignments (46).
 
 use super::*;
 

@@ -40,7 +40,8 @@ struct Allowance {
     per_second: f64,
 }
 
-/// The cached quotas of one connection. The cache is valid as long as `quotas`, `user` and `client_id` are unchanged.
+/// Caches the quotas that apply to one connection. The cache is valid until the cluster's quota settings, the user or
+/// the client id change.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
     quotas: OrdMap<Entity, Rates>,
@@ -131,8 +132,9 @@ impl Meter {
         Ok(announced.max(other.min(UNANNOUNCED_MAX)))
     }
 
-    /// Whether a new connection may be accepted. It is refused if the client's IP address is so far over its connection
-    /// rate quota that the throttle time would reach `UNANNOUNCED_MAX`.
+    /// Whether to accept a new connection under the connection rate quota of the client's IP address.
+    ///
+    /// A client over the quota is throttled. It is refused only if the throttle time would be one second or more.
     pub fn admits(&self, config: &KafkaConfig, now: Instant) -> bool {
         self.charge(config, now, Quota::Connections, 0.0) < UNANNOUNCED_MAX
     }

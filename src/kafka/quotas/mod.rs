@@ -59,8 +59,12 @@ fn check_parts<T>(parts: &BTreeMap<EntityType, T>, count: usize) -> Result<(), R
     Ok(())
 }
 
-/// Maps each entity type in a filter to the name that must match. `None` matches any name, and `Some(None)` matches the
-/// default entity.
+/// The filter of a DescribeClientQuotas request. A quota matches only if it has every entity type in the map. The map's
+/// value restricts the name:
+///
+/// - `None`: any name, including the default.
+/// - `Some(None)`: only the default, as in "the default user quota".
+/// - `Some(Some(name))`: exactly that name.
 type Filter<'a> = BTreeMap<EntityType, Option<&'a Option<String>>>;
 
 fn filter(components: &[ComponentData]) -> Result<Filter<'_>, (ErrorCode, Refusal)> {

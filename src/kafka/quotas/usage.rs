@@ -1,11 +1,11 @@
-//! Tracks the quota usage of a node's clients.
+//! Tracks the quota usage of a node's clients in a hash table of atomics.
 //!
-//! All shards share this table of atomics, because a client's connections may be on different shards. Only requests
-//! that have a quota touch the table.
+//! All shards share the table, because a client's connections may be on different shards. Only requests that have a
+//! quota touch the table.
 //!
-//! Clients that share a quota share one account. Accounts use the generic cell rate algorithm (GCRA): usage is a debt
-//! that is paid off at the quota's rate. An account stores only the time at which its debt reaches zero. After that
-//! time, another account can reuse its table slot.
+//! Clients that share a quota share one table entry, called an account. Accounts use the generic cell rate algorithm
+//! (GCRA): usage is a debt that is paid off at the quota's rate. An account stores only the time at which its debt
+//! reaches zero. After that time, the entry is free for reuse.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -14,8 +14,11 @@ use std::time::Duration;
 
 use highwater_shards::time::Instant;
 
-/// Number of hash buckets. A bucket has [`WAYS`] slots, each for one account. If all are in use, further accounts are
-/// charged to the first slot.
+/// Number of buckets in the hash table of quota accounts. An account tracks the usage of all clients that share a
+/// quota.
+///
+/// Each bucket holds up to [`WAYS`] accounts. If a bucket is full, a new account's usage is added to the bucket's first
+/// account.
 const BUCKETS: usize = 8192;
 const WAYS: usize = 8;
 /// The burst allowance. An idle client saves up unused quota for at most this long, and can then spend it without being
@@ -42,8 +45,10 @@ impl fmt::Debug for QuotaUsage {
 }
 
 impl QuotaUsage {
-    /// Charges usage to the account whose hash is `account`, and returns the throttle time for its clients. `seconds`
-    /// is the usage in seconds of quota: 2 MB at a quota of 1 MB/s is 2.0.
+    /// Records usage against a quota, and returns how long to throttle the clients that share the quota.
+    ///
+    /// - `account` is a hash that identifies the quota and its clients.
+    /// - `seconds` is the amount used, divided by the quota's rate. For example, 2 MB at 1 MB/s gives 2.0.
     pub(super) fn charge(&self, now: Instant, account: u64, seconds: f64) -> Duration {
         let buckets = self.0.get_or_init(|| (0..BUCKETS).map(|_| Default::default()).collect());
         let bucket = &buckets[account as usize % BUCKETS];

@@ -104,9 +104,10 @@ impl Kafka {
         self.authorize(image, header, operation, Resource::Topic(name))
     }
 
-    /// Checks that the sender may do `operation` on the topic `key`. `found` is the result of looking up that topic,
-    /// and is returned unchanged if the operation is allowed. Otherwise the result is an authorization error, which
-    /// does not reveal whether a topic with that name exists.
+    /// Authorizes an operation on a topic that the caller has already looked up.
+    ///
+    /// Returns the lookup result `found` if the sender is allowed, and an authorization error if not. The error does
+    /// not reveal whether a topic with that name exists.
     #[inline]
     pub(crate) fn authorize_found<'i>(
         &self,
@@ -141,7 +142,8 @@ impl Kafka {
         if allowed & Operation::Describe.bit() == 0 { 0 } else { allowed.into() }
     }
 
-    /// Returns the result of [`Self::operations`] if `is_asked` is true. Otherwise returns Kafka's value for "omitted".
+    /// Returns the value for a response's `authorized_operations` field (KIP-430). If the client did not ask for the
+    /// field, the value is `i32::MIN`, as in Kafka.
     pub(crate) fn operations_if(
         &self,
         is_asked: bool,

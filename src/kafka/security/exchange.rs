@@ -111,7 +111,8 @@ impl Exchange {
         }
     }
 
-    /// Returns why the token was refused. This is `Some` only until the client acknowledges the refusal.
+    /// Returns why the client's OAUTHBEARER token was rejected. The reason is available from the server's error
+    /// challenge until the client answers that challenge.
     pub fn refusal(&self) -> Option<&str> {
         if let State::InvalidToken(why) = &self.state { Some(why) } else { None }
     }

@@ -66,8 +66,9 @@ pub(crate) fn permitted(
     allowed
 }
 
-/// Yields `results`, one for each allowed group, followed by endless authorization errors. Zip this iterator with a
-/// group list that [`permitted`] has reordered: the denied groups come last, so they get the errors.
+/// Yields the results of a request's authorized groups, then an authorization error for every further group.
+///
+/// The iterator is endless. Zip it with the group list from [`permitted`], which puts the denied groups last.
 pub(crate) fn then_denied<T>(
     results: Vec<Result<T, GroupError>>,
 ) -> impl Iterator<Item = Result<T, GroupError>> {

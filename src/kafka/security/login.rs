@@ -128,8 +128,13 @@ impl Login {
         }
     }
 
-    /// Whether the session may handle `frame` as a Kafka request. Returns `false` if this call consumed the frame as a
-    /// bare SASL message, or if the login has failed.
+    /// Checks an incoming frame against the connection's login state. Returns `true` if the caller may handle the frame
+    /// as a Kafka request.
+    ///
+    /// Returns `false` in two cases:
+    ///
+    /// - The frame is a raw SASL message without a Kafka header. This method then processes the message itself.
+    /// - The frame is not allowed without a valid login. This method then fails the login.
     #[inline]
     pub fn admits(&mut self, kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, frame: &Bytes) -> bool {
         cx.now < self.authenticated_until || self.admits_without_login(kafka, cx, frame)

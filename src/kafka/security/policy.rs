@@ -12,8 +12,8 @@ use highwater_metadata::image::Image;
 /// Returns the response that refuses a request as a whole, or `None` if the request may go to its handler.
 pub(crate) fn refusal(kafka: &mut Kafka, image: &Image, header: &Header) -> Option<Parts> {
     kafka.subject(header)?;
-    /// Refuses the request unless the sender may do `$operation` on the cluster. The API's response must have a
-    /// top-level error code.
+    /// Checks the sender's cluster ACL for the given operation. If access is denied, builds a `$response` with the
+    /// error in its `error_code` field.
     macro_rules! cluster {
         ($operation:ident, $response:ty) => {{
             type Response = $response;

@@ -1,4 +1,5 @@
-//! Tests of a node that has lost contact with the controller. It closes connections, so that clients try another node.
+//! Tests that a node closes client connections after losing contact with the controller, so that clients try another
+//! node.
 
 use super::*;
 use crate::cut_off::{BURST, GRACE};

@@ -39,8 +39,10 @@ pub(super) enum Waiting {
     Tool(tools::Waiting),
 }
 
-/// The unfinished response to a producer. The control core's reply supplies the result for every partition that has
-/// not already failed.
+/// The response to a transaction request, kept while the request waits for its coordinator. There is one variant per
+/// Kafka API.
+///
+/// Partitions that failed validation already have their error codes. The coordinator's reply fills in the rest.
 #[derive(Debug)]
 pub(super) enum Response {
     Init,
@@ -50,8 +52,8 @@ pub(super) enum Response {
     End,
 }
 
-/// The plan for a producer's request. The first element is the unfinished response. The second is either a request to
-/// send to the control core (`Ok`) or an error to return to the client at once (`Err`).
+/// The result of validating a producer's request: the response to fill in, and what to do next. `Ok` holds the internal
+/// request to submit, and `Err` holds an error to return at once.
 type Planned = (Response, Result<Request, ErrorCode>);
 
 /// The client that sent a request, for authorization.

@@ -12,7 +12,7 @@ use super::{DecodeError, DecodeKind, Reader, Version, Writer};
 
 type Result<T> = std::result::Result<T, DecodeError>;
 
-/// A type that can be used in messages.
+/// A type that can be encoded and decoded as a field of a Kafka request or response.
 pub trait Wire: Sized {
     /// Returns the minimum size of an encoded value, in bytes. The reader uses it to reject impossible
     /// element counts before allocating.
@@ -205,8 +205,8 @@ impl<T: Wire> Nullable for Vec<T> {
     }
 }
 
-/// `Box<T>` represents a nullable structure (KIP-893). On the wire, a leading byte says whether the structure is
-/// present.
+/// `Box<T>` is the non-null form of a nullable struct (KIP-893), and `Option<Box<T>>` also allows null. A non-null
+/// struct is encoded as the byte 1, followed by its fields.
 impl<T: Wire> Wire for Box<T> {
     fn size_min(_: Version) -> usize {
         1

@@ -50,7 +50,8 @@ pub enum Outcome {
     Created(Vec<Result<CreatedTopic, Refusal>>),
     /// One result per topic of [`Command::DeleteTopics`].
     Deleted(Vec<Result<DeletedTopic, Refusal>>),
-    /// One result per topic of [`Command::CreatePartitions`] or [`Command::GrowStaged`].
+    /// Result of adding partitions to topics, with one entry per topic. Both [`Command::CreatePartitions`] and its
+    /// variant for large replica assignments, [`Command::GrowStaged`], return this.
     Grown(Vec<Result<(), Refusal>>),
     /// One result per topic of [`Command::SetTopicConfig`].
     TopicConfigSet(Vec<Result<(), Refusal>>),
@@ -101,8 +102,8 @@ impl Image {
         (delta, outcomes)
     }
 
-    /// Dry-runs `command` as the first command of the next entry, without advancing the revision. This modifies `self`,
-    /// so call it on a scratch copy of the image.
+    /// Applies one command without advancing the revision, to predict what the command would do if proposed next. Call
+    /// this only on a scratch copy of the image.
     pub fn try_out(&mut self, command: &Command) -> (Delta, Outcome) {
         let mut delta = Delta { from: self.revision, to: self.revision, ..Delta::default() };
         let outcome = self.apply_command(command, &mut delta);
@@ -289,8 +290,13 @@ impl Image {
         Ok(())
     }
 
-    /// Returns the topic's full replica assignment: the staged part, followed by `rest`. `by` is the node that uploaded
-    /// the staged part in earlier `Stage` commands. That part is removed from the image, even on error.
+    /// Assembles a replica assignment that was split over several log entries because of its size.
+    ///
+    /// - `by`: the node that proposed the earlier parts.
+    /// - `expected`: the number of partitions in the earlier parts.
+    /// - `rest`: the last part.
+    ///
+    /// The earlier parts are removed from the metadata, even on error.
     fn take_staged_sets(
         &mut self,
         by: NodeId,

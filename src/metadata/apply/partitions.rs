@@ -26,8 +26,8 @@ impl Image {
         topic_config::settings(&topic.config, self)
     }
 
-    /// Calls `aim` for every partition in the cluster. If `aim` returns a target state, moves the partition to that
-    /// state.
+    /// Updates the replicas, ISR and leader of any number of partitions. The callback `aim` runs for every partition in
+    /// the cluster. It returns the desired state, or `None` to leave the partition unchanged.
     pub(super) fn change_partitions(
         &mut self,
         delta: &mut Delta,
@@ -75,12 +75,12 @@ impl Image {
         Ok((state, rules(&self.nodes, self.settings_of(topic))))
     }
 
-    /// Updates the topic's partitions after a change of its settings. `before` holds the old settings.
+    /// Updates a topic's partitions after its settings have changed from `before`.
     ///
-    /// - Changing `min.insync.replicas` clears each partition's eligible leader replicas (ELR), unless its ISR is empty
-    ///   (rule R28 in `shards/README.md`). Nothing is acknowledged while the ISR is empty, so the replicas in the ELR
-    ///   still have every acknowledged record. They are then the only safe leaders.
-    /// - If unclean elections become allowed, partitions without a leader elect one immediately.
+    /// - A new `min.insync.replicas` clears the eligible leader replicas (ELR), which depend on that value (rule R28 in
+    ///   `shards/README.md`). The exception is a partition with an empty ISR, whose ELR holds its only safe leaders.
+    ///   Nothing is acknowledged while the ISR is empty, so that ELR still has every acknowledged record.
+    /// - If unclean elections become allowed, leaderless partitions elect a leader immediately.
     pub(super) fn on_settings_changed(&mut self, topic: TopicId, before: Settings, delta: &mut Delta) {
         let now = self.settings_of(self.topic_by_id(topic).expect("its settings changed"));
         if now.isr_min != before.isr_min {

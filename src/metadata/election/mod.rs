@@ -40,7 +40,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// Returns a target state with the same replicas and ISR as `state`. The leader is replaced only if it cannot lead.
+    /// Returns a `Target` (the desired state of a partition) that keeps the replicas and the ISR of `state`. Applying
+    /// it triggers an election only if the partition has no leader that can still lead.
     pub fn of(state: &PartitionState) -> Self {
         Self {
             replicas: state.replicas.clone(),
@@ -61,7 +62,7 @@ impl Target {
     }
 }
 
-/// The rule that decides whether the leader is replaced.
+/// The type of leader election to run for a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Elect {
     /// Replaces the leader only if it can no longer lead.
@@ -94,7 +95,8 @@ enum Fitness {
     Fit,
 }
 
-/// Computes a partition's next state from `old` and `target`. Returns `None` if nothing changes.
+/// Applies a requested change of replicas and ISR to a partition, and derives the new leader and epochs. Returns `None`
+/// if nothing changes.
 pub fn settle(old: &PartitionState, target: Target, rules: &Rules<'_>) -> Option<PartitionState> {
     let Target { replicas, adding, removing, isr, lost, last_leader, elect } = target;
     let mut new = PartitionState { replicas, adding, removing, isr, last_leader, ..old.clone() };
@@ -175,7 +177,12 @@ fn complete_reassignment(new: &mut PartitionState) {
     }
 }
 
-/// Computes the ELR of `new`, ordered like `new.replicas` (rule R26 in `shards/README.md`).
+/// Sets the eligible leader replicas (ELR) of a partition's `new` state.
+///
+/// The ELR is empty if the ISR has at least the minimum size. Otherwise, replicas that leave the ISR join the ELR, and
+/// stay there until they are in sync again.
+///
+/// `lost` names a replica to exclude, because it may have lost acknowledged records (rule R26 in `shards/README.md`).
 fn find_eligible(old: &PartitionState, new: &mut PartitionState, lost: Option<NodeId>, rules: &Rules<'_>) {
     if new.isr.len() >= rules.effective_min(new) {
         new.elr.clear();
@@ -194,7 +201,18 @@ enum Choice {
     Unclean(NodeId),
 }
 
-/// Elects the leader (rule R25 in `shards/README.md`). The ISR and the ELR of `new` must already be computed.
+/// Elects the leader of a partition that changes from state `old` to state `new`. The ISR and the eligible leader
+/// replicas (ELR) in `new` must already be computed.
+///
+/// The order of preference is as follows (rule R25 in `shards/README.md`):
+/// - the first replica, if `elect` requests the preferred leader
+/// - the current leader
+/// - a member of the ISR
+/// - a member of the ELR, if the ISR is empty
+/// - the last known leader, if the ELR is empty too
+/// - any other replica, if an unclean election is allowed
+///
+/// In the first four cases, drained nodes come after all others. A stopping leader stays if those cases find no node.
 fn choose(old: &PartitionState, new: &PartitionState, elect: Elect, rules: &Rules<'_>) -> Option<Choice> {
     let can = |node: &NodeId| rules.fitness(*node) == Fitness::Fit;
     let in_sync = |node: &NodeId| new.isr.contains(node) && can(node);

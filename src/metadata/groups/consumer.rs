@@ -52,7 +52,8 @@ pub struct ConsumerMember {
     pub pattern: String,
     /// The server-side assignor that the member requests; `None` means no preference.
     pub assignor: Option<Assignor>,
-    /// The member epoch: at most the group's `target_epoch`, or [`AWAY`].
+    /// The member epoch, which never exceeds the group's `target_epoch`. The special value [`AWAY`] marks a static
+    /// member that has left temporarily.
     pub epoch: i32,
     /// The previous member epoch. Heartbeats may still use it, because the response with the new epoch may have been
     /// lost.

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use super::consumer::{Assignor, ConsumerMember, Partitions};
 use crate::security::authorizer::Subject;
 
-/// A request about groups. The reply is the [`GroupReply`] variant of the same name, except for `FetchStableOffsets`.
+/// A request to the group coordinator. The reply is the [`GroupReply`] variant of the same name, unless the request's
+/// variant documents another reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GroupRequest {
     /// JoinGroup: a classic member joins its group, or rejoins for a rebalance.
@@ -260,8 +261,11 @@ pub enum GroupReply {
 }
 
 impl GroupReply {
-    /// Turns this reply into a failure with `error`. The coordinator calls this when it cannot store a change to the
-    /// group. Only successful `Join` replies and all `Sync`, `ConsumerHeartbeat` and `Leave` replies are changed.
+    /// Turns this reply into a failure with `error`. The coordinator calls this when it cannot store the group change
+    /// that the reply was waiting for.
+    ///
+    /// This affects `Join`, `Sync`, `ConsumerHeartbeat` and `Leave` replies. A `Join` reply that has already failed
+    /// keeps its error.
     pub fn refuse(self, error: GroupError) -> Self {
         match self {
             Self::Join(Ok(joined)) => Self::Join(Err(JoinRefused { error, member: joined.member })),
@@ -452,9 +456,8 @@ pub enum GroupError {
     /// The sender tries to join with a `group.instance.id` that another member still holds.
     #[error("another member uses this instance id and has not left")]
     UnreleasedInstance,
-    /// The member epoch in an OffsetCommit or OffsetFetch request is not the member's current epoch. As an exception, a
-    /// commit with an older epoch is accepted if it names only partitions that the member has held ever since that
-    /// epoch.
+    /// An OffsetCommit or OffsetFetch has the wrong member epoch. For a commit, an older epoch is wrong only if the
+    /// member has not held all of the partitions since then.
     #[error("the member was not assigned the partition in this epoch")]
     StaleEpoch,
     /// The subscription pattern is not a valid regular expression.

@@ -64,7 +64,8 @@ pub struct Slot {
     pub partition: PartitionId,
     /// The partition's leader, which coordinates the group; `None` while the partition has no leader.
     pub coordinator: Option<NodeId>,
-    /// The partition's leader epoch, which fences changes from earlier coordinators.
+    /// The leader epoch of the group's partition in the offsets topic. The epoch fences former coordinators, so that
+    /// they cannot change the group.
     pub epoch: LeaderEpoch,
 }
 

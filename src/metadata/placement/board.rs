@@ -101,7 +101,7 @@ impl Board {
         self.total += 1;
     }
 
-    /// Records that the node loses a replica.
+    /// Makes the node give up one replica, which lowers its load and frees room for another replica.
     pub(super) fn give(&mut self, node: usize) {
         // `u32::MAX` means no bound, and must not change.
         self.room[node] = self.room[node].saturating_add(1);
@@ -132,15 +132,14 @@ impl Board {
             .min_by_key(|node| (self.in_rack_of(*node, set), rank(*node)))
     }
 
-    /// Classifies the node's load (its replica count) against a tolerance band around the mean. Returns 0 if the load
-    /// is below the band, and 1 if it is within the band. Above the band it returns `2 + load`, so that overloaded
-    /// nodes sort by load.
+    /// Returns a sort key that ranks a node by its load, which is its number of replicas:
     ///
-    /// - The upper bound is 110 % of the final mean, that is, the mean after all `total` replicas are placed.
-    /// - The lower bound is 90 % of the current mean, minus one replica. The final mean would be useless here, because
-    ///   all nodes start far below it.
+    /// - 0 if underloaded: `load + 1` is below 90% of the current mean.
+    /// - `2 + load` if overloaded: `load` is at least 110% of the final mean, with all `total` replicas placed.
+    /// - 1 otherwise.
     pub(super) fn band(&self, node: usize, total: u64) -> u32 {
         let (load, nodes) = (u64::from(self.load[node]), self.len() as u64);
+        // This test uses the current mean, because all nodes start far below the final mean.
         if (load + 1) * 10 * nodes < 9 * self.total {
             return 0;
         }
@@ -173,17 +172,13 @@ impl Board {
         if room < wanted { Err(PlacementError::NoRoom { wanted, room }) } else { Ok(()) }
     }
 
-    /// Returns the nodes or racks that the next partition must use so that the rest still fit. `left` is the number of
-    /// partitions still to place, including the next one. `factor` is the replication factor.
+    /// Returns the nodes or racks that the next partition must use, so that the later partitions still fit.
     ///
-    /// A node has one free slot for each replica that it can still take. It takes at most one replica per partition, so
-    /// at most `left` of its free slots are usable. The partitions fit if all nodes together have at least `left *
-    /// factor` usable slots. Any slots beyond that are slack.
+    /// For example, two partitions with two replicas each remain, and nodes A, B and C have room for 2, 1 and 1
+    /// replicas. The next partition must use A, or the last partition would need A twice.
     ///
-    /// Suppose that a node has `left` usable slots, and the next partition skips it. Only `left - 1` partitions remain,
-    /// so one slot is wasted. The next partition may therefore skip only as many such nodes as there are slack slots.
-    ///
-    /// The same reasoning applies to racks.
+    /// - `left`: the number of partitions still to place, including the next partition.
+    /// - `factor`: the replication factor.
     pub(super) fn must_take(&self, left: usize, factor: usize) -> MustTake {
         if !self.bounded {
             return MustTake { of: Of::None, count: 0 };
@@ -206,12 +201,17 @@ impl Board {
     }
 }
 
-/// Finds the "large" nodes or racks. A node or rack is large if it has room for at least `left` replicas, one for each
-/// remaining partition.
+/// Returns which nodes are "large", and how many of them the next partition must use so that the later partitions fit.
+/// A node is large if it has room for at least `left` more replicas.
 ///
-/// Returns `(flags, count)`. `flags[i]` says whether `room[i]` is large. The next partition must use at least `count`
-/// large nodes or racks. Returns `None` if the partitions do not fit.
+/// - `room`: how many more replicas each node can take. The caller may pass racks instead of nodes.
+/// - `left`: the number of partitions still to place.
+/// - `factor`: their replication factor.
+///
+/// Returns `None` if the partitions do not fit.
 fn large(room: &[u64], left: u64, factor: u64) -> Option<(Vec<bool>, usize)> {
+    // A node takes at most one replica per partition. Each large node that a partition skips thus costs one replica
+    // of slack.
     let usable: u64 = room.iter().map(|room| (*room).min(left)).sum();
     let slack = usable.checked_sub(left * factor)?;
     let large: Vec<bool> = room.iter().map(|room| *room >= left).collect();
@@ -231,11 +231,13 @@ enum Of {
 }
 
 impl MustTake {
-    /// Returns a filter that accepts the nodes allowed to take a partition's next replica. `set` holds the nodes chosen
-    /// so far, and `left` is the number of replicas that still need a node.
+    /// Returns a filter for the nodes that may take a partition's next replica.
     ///
-    /// At least `self.count` replicas must go to the nodes or racks that `self.of` marks. If all `left` replicas are
-    /// needed to reach that count, the filter accepts only marked nodes or racks. Otherwise it accepts any node.
+    /// `self` requires some replicas to be on particular nodes or racks. If all remaining replicas must go there, only
+    /// those nodes pass. Otherwise every node passes.
+    ///
+    /// - `set`: the nodes chosen so far.
+    /// - `left`: the number of replicas that still need a node.
     pub(super) fn narrows<'a>(
         &'a self,
         board: &'a Board,

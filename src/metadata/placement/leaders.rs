@@ -66,13 +66,14 @@ impl Offers {
         }
     }
 
-    /// Returns the shortest chain of nodes in which each node can hand a leadership to the next. The chain starts at
-    /// `source`, and ends at a node that leads at least two partitions fewer than `source`.
+    /// Finds the shortest chain of nodes that can relieve `source` of one leadership. In the chain `[a, b, c]`, `a`
+    /// hands a leadership to `b`, and `b` hands another to `c`.
     fn chain(&mut self, source: usize, sets: &[Vec<usize>], leads: &[u32]) -> Option<Vec<usize>> {
         let mut from = vec![usize::MAX; leads.len()];
         from[source] = source;
         let mut queue = VecDeque::from([source]);
         while let Some(node) = queue.pop_front() {
+            // With a difference of one, the transfer would only swap the two counts.
             if leads[node] + 2 <= leads[source] {
                 let mut chain = vec![node];
                 let mut at = node;

@@ -66,9 +66,8 @@ pub const VIRTUAL_NODES: u32 = 150;
 pub const VIRTUAL_NODES_MAX: u32 = 4096;
 /// Maximum number of nodes that placement accepts as input.
 pub const NODES_MAX: usize = 4096;
-/// Minimum number of replicas per node for [`Strategy::ConsistentHash`] to balance well. At or above this number, every
-/// node's load is within 15 % of the mean, if capacities and racks allow it. Below this number, one replica is a large
-/// fraction of the mean, so a node's load may deviate by more.
+/// Average number of replicas per node that [`Strategy::ConsistentHash`] needs for an even distribution. From this
+/// number up, each node's replica count is within 15 % of the average, if capacities and racks allow.
 pub const EVEN_FROM_REPLICAS_PER_NODE: usize = 40;
 
 /// How the nodes of new replicas are chosen.
@@ -245,7 +244,7 @@ pub enum PlacementError {
     NoRoom {
         /// Number of replicas to place: partitions times replication factor.
         wanted: u64,
-        /// Number of replicas that fit, with at most one replica of each partition per node.
+        /// Number of replicas that the nodes have room for. A node can take at most one replica of each partition.
         room: u64,
     },
     /// The list of nodes is longer than [`NODES_MAX`].
@@ -257,7 +256,7 @@ pub enum PlacementError {
     /// A joining or replacement node is missing from the list of nodes.
     #[error("node {0} joins, but is not among the nodes that take replicas")]
     UnknownNode(NodeId),
-    /// A leaving or dead node is still in the list of nodes.
+    /// The input is contradictory: this node is leaving or dead, but is also listed as able to take replicas.
     #[error("node {0} leaves, but is still among the nodes that take replicas")]
     StillThere(NodeId),
     /// A partition lists one node twice among its replicas.
@@ -322,16 +321,16 @@ impl Placement {
         Ok(sets.iter().map(|set| board.ids(set)).collect())
     }
 
-    /// Plans the fewest replica moves for a membership change. `nodes` lists the nodes that can take replicas
-    /// afterwards.
+    /// Plans the fewest replica moves for a membership change. `nodes` lists the nodes that can take replicas after the
+    /// change. The moves depend on the variant of `change`:
     ///
-    /// - `Join`: the new nodes get their share of the replicas from the fullest nodes; nothing else moves. No move
-    ///   leaves a partition on fewer racks, and moves that spread it over more racks are preferred.
+    /// - `Join`: replicas move from the fullest nodes to the new nodes, until each new node has a fair share. A move
+    ///   never reduces a partition's number of racks. Moves that increase this number are preferred.
     /// - `Leave`: only the replicas of the leaving nodes move. A replica that fits on no other node is counted in
     ///   [`MovePlan::shortfall`].
     /// - `Replace`: the dead node's replicas move to the replacement node where possible, and otherwise to other nodes.
     ///
-    /// Preferred leaders are evened out at the end, which moves no data.
+    /// Finally, the plan balances the preferred leaders, which moves no data.
     pub fn plan(
         &self,
         nodes: &[NodeView],
@@ -341,9 +340,10 @@ impl Placement {
         planner::plan(self, nodes, partitions, change)
     }
 
-    /// Plans replica moves from the fullest nodes to the others, until replica counts differ by at most one or the rack
-    /// constraint prevents further moves. Then evens out the preferred leaders. The plan's `change` is a `Join` that
-    /// lists the nodes that gain replicas.
+    /// Plans replica moves that even out the nodes' replica counts, and then balances the preferred leaders. The final
+    /// counts differ by at most one, unless the rack constraint prevents that.
+    ///
+    /// The plan's `change` field lists the nodes that gain replicas as if they were joining the cluster.
     pub fn rebalance(&self, nodes: &[NodeView], partitions: &[Placed]) -> Result<MovePlan, PlacementError> {
         planner::rebalance(self, nodes, partitions)
     }

@@ -24,8 +24,8 @@ pub struct MovePlan {
     /// Number of replicas that are dropped because their node leaves and no other node has room. Their partitions have
     /// fewer replicas afterwards.
     pub shortfall: u64,
-    /// The counts for each node, sorted by node id. The list covers all nodes that can take replicas, and all nodes
-    /// that held replicas before the change.
+    /// Each node's replica and leader counts before and after the plan, sorted by node id. A node is listed if it can
+    /// take replicas or already holds some.
     pub nodes: Vec<NodeChange>,
     /// The partitions that change. Partitions with replica moves are listed before those that only change their leader.
     pub partitions: Vec<PartitionChange>,

@@ -64,7 +64,8 @@ pub(super) fn rebalance(
     Ok(work.into_plan(&change, 0))
 }
 
-/// See [`Placement::refill`].
+/// Moves replicas off the permanently lost nodes in `gone`, and returns each partition's new replica list. This
+/// implements [`Placement::refill`].
 pub(super) fn refill(
     placement: &Placement,
     site: (&[NodeView], &Load),
@@ -87,9 +88,9 @@ struct Work<'a> {
     board: Board,
     order: Order,
     partitions: &'a [Placed],
-    /// Each partition's replicas, as node indexes. The nodes that can take replicas are in `board`, and have the
-    /// indexes below `board.len()`. Higher indexes refer to `outside`, which lists the nodes that hold replicas but
-    /// cannot take new ones.
+    /// Each partition's replicas, as node indexes. The nodes are numbered in this order:
+    /// - the nodes that can take new replicas (the field `board`)
+    /// - the nodes that hold replicas but cannot take more (the field `outside`)
     sets: Vec<Vec<usize>>,
     outside: Vec<NodeId>,
     /// The topic of each partition, as an index into `topic_replicas`.
@@ -231,7 +232,8 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Returns, per existing node, the replicas that can move to `newcomer` without reducing rack diversity.
+    /// Lists, for each node, the replicas that the node could give to the joining node `newcomer`. A replica qualifies
+    /// if its move does not reduce rack diversity. `newcomers` lists all joining nodes, which give no replicas.
     fn offers(&self, newcomer: usize, newcomers: &[usize]) -> Vec<Offers> {
         let mut offers: Vec<Offers> = (0..self.board.len()).map(|_| Offers::default()).collect();
         let mut positions = vec![0; self.board.len()];
@@ -377,13 +379,10 @@ impl<'a> Work<'a> {
 /// The replicas that an existing node can give to a joining node.
 #[derive(Default)]
 struct Offers {
-    /// Candidate replicas as `(rack cost, strategy rank, partition)`. Lower is better. The best candidate comes last,
-    /// so that `pop` returns it.
-    ///
-    /// The rack cost is the number of the partition's other replicas in the joining node's rack, minus the number in
-    /// the existing node's rack. A negative cost means that the move improves rack diversity.
+    /// The partitions to move first, with the best candidate at the end. Each tuple is
+    /// `(rack cost, tie-breaker, partition index)`, and the lowest tuple is best. A negative rack cost means that the
+    /// move improves rack diversity.
     first: Vec<(i64, i64, usize)>,
-    /// Partitions set aside because the joining node already has its fair share of their topic. They are used once
-    /// `first` is empty.
+    /// The partitions to move only when `first` is empty. The joining node already has its fair share of their topics.
     later: Vec<usize>,
 }

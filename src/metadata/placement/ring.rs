@@ -1,7 +1,7 @@
-//! A hash ring of virtual nodes (Karger et al., "Consistent Hashing and Random Trees", 1997).
+//! A consistent-hashing ring (Karger et al., "Consistent Hashing and Random Trees", 1997). This module does no I/O.
 //!
-//! This module runs on the control core and is pure. Each node has many points on the ring. The points depend only on
-//! the node's id, so a node that rejoins the cluster gets the same points.
+//! Each cluster node owns many points on the ring, also known as virtual nodes. The points depend only on the node's
+//! id, so a node that rejoins the cluster gets the same points.
 
 use highwater_shards::ids::NodeId;
 

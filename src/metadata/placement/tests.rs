@@ -96,8 +96,8 @@ fn spread(nodes: &[NodeView], set: &[NodeId]) -> Vec<usize> {
     counts
 }
 
-/// Returns the most even [`spread`] that `factor` replicas can have. This function adds one replica at a time to the
-/// least used rack, skipping racks that have no unused node.
+/// Returns the most even distribution of a partition's replicas over the racks, in the format of [`spread`]. The
+/// parameter `factor` is the replication factor.
 fn best_spread(nodes: &[NodeView], factor: usize) -> Vec<usize> {
     let all: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
     let sizes = spread(nodes, &all);

@@ -26,7 +26,8 @@ macro_rules! numbered {
             /// All values, in ascending order.
             pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
-            /// Returns the value with this number in Kafka's protocol.
+            /// Converts a numeric code from Kafka's protocol to a variant of this enum. Returns `None` for an unknown
+            /// code.
             pub fn from_wire(number: i8) -> Option<Self> {
                 Self::ALL.iter().copied().find(|value| *value as i8 == number)
             }

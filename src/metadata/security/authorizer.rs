@@ -21,7 +21,7 @@ use super::trie::Trie;
 
 /// The principal that matches every client.
 const EVERYONE: &str = "User:*";
-/// The key that `key_of` returns for [`EVERYONE`] and for no other principal. It sorts before all other keys.
+/// The lookup key reserved for the wildcard principal [`EVERYONE`]. It sorts before all other keys.
 const EVERYONE_KEY: u64 = 0;
 
 /// A client to which ACLs apply.
@@ -85,7 +85,7 @@ impl Rule {
     }
 }
 
-/// The rules for one resource name or prefix. Both lists are sorted by a hash of each rule's principal.
+/// The literal and prefixed ACL rules for one resource name, each sorted by a hash of the principal.
 #[derive(Clone, PartialEq, Default)]
 struct Rules {
     literal: Vec<Rule>,

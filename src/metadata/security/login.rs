@@ -29,8 +29,8 @@ impl fmt::Debug for LoginCheck {
 /// The result of a [`LoginCheck`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// `CatchUp` has finished. The requesting shard now sees all changes to users that were acknowledged before the
-    /// request.
+    /// The reply to `LoginCheck::CatchUp`. The requesting shard now sees every credential change that was acknowledged
+    /// before it asked.
     CaughtUp,
     /// The password or token is valid.
     Accepted {

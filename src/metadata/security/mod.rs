@@ -1,10 +1,10 @@
-//! Users and access control lists (ACLs), as the cluster stores them. The control core changes them, and every shard
-//! reads them from its metadata image. This module does no I/O.
+//! The cluster's users and access control lists (ACLs). They are part of the cluster metadata, which every shard can
+//! read. This module does no I/O.
 //!
 //! - [`users`]: SCRAM credentials
 //! - [`acl`]: one ACL, and the filters that select ACLs
 //! - [`authorizer`]: all ACLs, and the decision whether a client may do something
-//! - [`login`]: the parts of a login that a shard leaves to other threads
+//! - [`login`]: requests to run slow login steps, such as password checks, on another thread
 
 pub mod acl;
 pub mod authorizer;
@@ -35,8 +35,8 @@ pub struct Security {
 }
 
 impl Security {
-    /// Whether the cluster's initial user still needs to be created, that is, whether none of the `superusers` has a
-    /// password. If `superusers` is empty, returns whether the cluster has no users.
+    /// Returns true if no superuser has a password yet. If `superusers` is empty, returns true if the cluster has no
+    /// users.
     pub fn lacks_first_user(&self, superusers: &BTreeSet<String>) -> bool {
         if superusers.is_empty() {
             self.users.is_empty()
@@ -94,10 +94,8 @@ pub enum SecurityChange {
         name: String,
         /// The user's credentials.
         user: User,
-        /// The new user is created only if no user in this set has a password. If the set is empty, the user is created
-        /// only if the cluster has no users.
-        ///
-        /// The set holds all configured superusers if the new user is a superuser, and is empty otherwise.
+        /// Guards against repeated creation: nothing happens if any of these superusers already has a password. The set
+        /// is empty if the new user is not a superuser. In that case, any existing user prevents the creation.
         superusers: BTreeSet<String>,
     },
 }

@@ -23,7 +23,7 @@ fn acl(permission: Permission, pattern: Pattern, name: &str) -> Acl {
     }
 }
 
-/// Returns the user Ann at 10.0.0.1, in the IPv4-mapped form that a dual-stack socket reports.
+/// Returns the user Ann, connecting from 10.0.0.1. The address is IPv4-mapped, as on a dual-stack socket.
 fn ann(allow_if_no_acl: bool) -> Subject {
     Subject::new("ann", "::ffff:10.0.0.1".parse().unwrap(), allow_if_no_acl)
 }

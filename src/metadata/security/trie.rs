@@ -62,7 +62,7 @@ impl<V: Clone + Default + PartialEq> Trie<V> {
         }
     }
 
-    /// Returns the entry of `children` for `byte`, first growing `children` if `byte` is outside its range.
+    /// Returns the child slot for `byte`, creating an empty slot if needed.
     fn child(&mut self, byte: u8) -> &mut Option<Arc<Self>> {
         let lowest = if self.children.is_empty() { byte } else { self.lowest };
         self.children.splice(..0, (byte..lowest).map(|_| None));

@@ -45,8 +45,8 @@ pub struct TopicDefaults {
     pub partitions: u32,
     /// Replication factor of a topic whose creation request specifies none.
     pub replication_factor: u16,
-    /// Maximum size of a record batch on this node, in bytes. A batch must fit into one journal file, and must not
-    /// exceed `BATCH_BYTES_LIMIT`.
+    /// The highest `max.message.bytes` that this node supports, in bytes. It is derived from the journal file size, and
+    /// capped at `BATCH_BYTES_LIMIT`.
     pub batch_bytes_limit: u32,
     settings: BTreeMap<String, String>,
 }
@@ -235,8 +235,8 @@ pub fn feature_level(name: &str) -> FeatureLevel {
     }
 }
 
-/// Works like [`feature_level`], but also considers `value`. For some settings, older releases accept only the default,
-/// so any other value needs a higher level.
+/// Returns the feature level that the cluster must reach before the setting `name` can take this value. A non-default
+/// value may need a higher level than [`feature_level`] returns, because older releases reject the value.
 pub fn feature_level_of_value(name: &str, value: Option<&str>) -> FeatureLevel {
     let is_new = matches!(name, COMPRESSION | TIMESTAMP_TYPE | TIMESTAMP_BEHIND_MS)
         && value.is_some_and(|value| setting(name).is_ok_and(|setting| setting.default != value));
@@ -366,7 +366,8 @@ fn durability(config: &BTreeMap<String, String>) -> Option<Durability> {
     word.map(|_| Durability::Replicated)
 }
 
-/// Returns the names and values of [`CLUSTER_WIDE`] settings that are in the config file but not yet in the metadata.
+/// Returns the [`CLUSTER_WIDE`] settings that the metadata lacks, with their values from this node's config file. A new
+/// controller proposes these values as the cluster's defaults.
 pub fn not_cluster_wide_yet<'a>(
     image: &'a Image,
     defaults: &'a TopicDefaults,

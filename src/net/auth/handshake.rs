@@ -78,16 +78,17 @@ pub enum Refusal {
     OtherCluster = 1,
     /// The acceptor is not the node that the dialer meant to reach.
     WrongNode = 2,
-    /// A node's disk id differs from the one that its peer's metadata records for it.
+    /// A node's data directory is not the one that the cluster metadata records for that node. Either end can detect
+    /// this.
     OtherDisk = 3,
     /// The two nodes have the same node id but different disks.
     SameNodeId = 4,
     /// The acceptor has reached a limit on inbound connections, or its queue of accepted streams or Kafka connections
     /// is full.
     TooManyConnections = 5,
-    /// The peer may not use this kind of connection. Kafka connections and shard-to-shard streams are allowed only
-    /// between two different nodes of the same cluster. For a stream, both nodes also check that their metadata lists
-    /// the peer's current incarnation.
+    /// The connection needs two different nodes of the same cluster, and the peer does not qualify. This applies to
+    /// shard-to-shard streams and to internal Kafka connections. A stream is also refused if the metadata does not show
+    /// the peer's latest restart yet.
     NotRegistered = 6,
     /// The connection is for a stream to a shard that the acceptor does not have.
     NoSuchShard = 7,
@@ -145,7 +146,7 @@ pub struct Judged {
     pub peer: PeerIdentity,
     /// The keys that authenticate the frames after the handshake.
     pub keys: Keys,
-    /// What the dialer opened the connection for.
+    /// The purpose of the connection, as stated by the dialer.
     pub purpose: Purpose,
     /// Why the connection is refused, or `None` if both ends accept it.
     pub refusal: Option<Refusal>,
@@ -157,8 +158,8 @@ pub struct Judged {
 }
 
 impl Judged {
-    /// Verifies the dialer's last message on the acceptor's side, and records the dialer's refusal, if any. If the
-    /// acceptor has already refused the connection, [`Self::refusal`] keeps the acceptor's reason.
+    /// Verifies the dialer's last handshake message, which says whether the dialer accepts the connection. If the
+    /// dialer refuses, stores the reason in [`Self::refusal`], unless this node has already refused.
     pub fn opened(&mut self, open: &[u8; OPEN_LEN]) -> Result<(), HandshakeError> {
         let (code, tag) = open.split_at(CODE_LEN);
         self.keys.receive.verify(code, tag).map_err(|_| HandshakeError::WrongSecret)?;
@@ -304,7 +305,8 @@ impl Dialer {
         Ok(self.proof)
     }
 
-    /// Returns the proof that is sent together with the hello on a QUIC stream.
+    /// Returns an HMAC of this node's first handshake message, to prove that this node knows the cluster secret. On a
+    /// QUIC stream, the two are sent together.
     #[cfg(feature = "quic")]
     pub(crate) fn prove_over_quic(&mut self, secret: &Secret) -> [u8; PROOF_LEN] {
         self.proof =
@@ -357,7 +359,7 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// Checks the dialer's hello (`its`) and prepares the reply. `nonce` is fresh entropy, used once.
+    /// Checks the dialer's first handshake message and prepares the reply. `nonce` must be random and never reused.
     pub fn new(
         me: &PeerIdentity,
         its: &[u8; HELLO_LEN],
@@ -398,7 +400,8 @@ impl Acceptor {
         Ok(self.decide(secret, proof, knows, obstacle))
     }
 
-    /// Like [`Self::verdict`], but for a QUIC stream, where the dialer's proof covers only the dialer's hello.
+    /// Verifies the dialer's proof on a QUIC stream, and decides whether to accept the connection. The proof is a MAC
+    /// of the dialer's hello message alone. In [`Self::verdict`], the MAC covers the hello messages of both ends.
     #[cfg(feature = "quic")]
     pub(crate) fn verdict_over_quic(
         &self,

@@ -1,9 +1,9 @@
-//! Mutual authentication between nodes. In a handshake, both nodes prove that they know the cluster's secret. Each
-//! later frame is authenticated with a key from that handshake. This module uses no socket or clock, and takes entropy
-//! as an argument.
+//! Mutual authentication between nodes: both prove that they know the cluster's secret. This module does no I/O.
 //!
-//! The dialer (the node that opens the connection) sends the first message to the acceptor. All messages have a fixed
-//! size:
+//! # Handshake
+//!
+//! The dialer opens the connection, and the acceptor answers. All messages have a fixed size. A *code* is 0 to accept
+//! the connection, or else the number of a [`Refusal`].
 //!
 //! | from | bytes | what |
 //! |---|---|---|
@@ -13,30 +13,24 @@
 //! | acceptor | [`VERDICT_LEN`] | a code, and HMAC-SHA256(secret, "acceptor", both hellos, dialer's proof, code) |
 //! | dialer | [`OPEN_LEN`] | a code, and an authentication tag over it, computed as for a frame |
 //!
-//! The code is 0 if the sender accepts the connection, and otherwise the number of a [`Refusal`].
+//! The two HMACs are the *proofs*. Each covers both hellos, so a modified, replayed or reflected message fails. The
+//! acceptor gives no reason for a refusal until the dialer's proof is verified.
 //!
-//! The two HMACs in the table are called proofs. Each proof covers both hellos, which hold the nonces, identities and
-//! roles. A proof therefore fails if a message was modified in transit, replayed from another connection or reflected
-//! to its sender. The acceptor gives no reason for a refusal until the dialer has proven that it knows the secret.
+//! On QUIC, TLS already authenticates both ends and prevents replays, so two messages suffice. The dialer sends its
+//! hello with a proof of that hello alone. The acceptor answers with its hello, code and proof.
 //!
-//! After the handshake, each direction has its own key, derived from the secret and the handshake messages (HKDF-style
-//! extract and expand, RFC 5869). Each frame ends with an authentication tag, a MAC over the frame's sequence number
-//! and bytes ([`session::FrameKey`]).
+//! # After the handshake
 //!
-//! The dialer's hello states what the connection is for ([`Purpose`]). An RPC connection carries tagged frames after
-//! the handshake. A stream between two shards carries only the shards' own bytes, without frames or tags. The handshake
-//! reads exactly the bytes of its fixed-size messages, so it never consumes the shards' data.
+//! The dialer's hello selects one [`Purpose`] for the connection:
 //!
-//! A node accepts a stream only if its committed cluster metadata lists the other node's current incarnation. It also
-//! looks up the other node's registration epoch (like Kafka's broker epoch) in that metadata.
+//! - An RPC connection carries frames. Each frame ends with a tag: a MAC over its sequence number and bytes
+//!   ([`session::FrameKey`]). Each direction has its own key, derived from the secret and the handshake (RFC 5869).
+//! - A stream between two shards carries raw bytes. Each end accepts a stream only if its committed metadata lists the
+//!   other node's current process.
+//! - A Kafka connection carries the dialer's Kafka requests.
 //!
-//! The hellos also say whether each node supports encryption, and whether it asks for it (see the `terms` module). If
-//! the nodes agree to encrypt, TLS 1.3 begins on the same socket after the last message, and frames have no tags.
-//! Otherwise anybody between the nodes can read the frames, and can read or change the bytes of a stream.
-//!
-//! On a QUIC stream, TLS has already authenticated both ends and prevents replays, so the handshake is shorter. The
-//! dialer sends its hello together with a proof that covers only this hello. The acceptor answers with its own hello,
-//! code and proof. The dialer's last message is omitted.
+//! The hellos also negotiate encryption. If the nodes agree to encrypt, TLS 1.3 starts on the same socket, and frames
+//! have no tags. Otherwise an attacker on the network can read frames, and can read or change a stream.
 
 mod handshake;
 mod hello;

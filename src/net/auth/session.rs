@@ -19,8 +19,8 @@ use super::{EXTRACT, HELLO_LEN, KEY_OF_ACCEPTOR, KEY_OF_DIALER, Label, Secret, k
 /// Length of a frame's authentication tag, a truncated HMAC-SHA256, in bytes.
 pub const TAG_LEN: usize = 16;
 
-/// The key for one direction of a connection, and the next frame's sequence number. The key is wiped on drop, and can
-/// be neither copied nor printed.
+/// The state for authenticating frames in one direction of a connection. It holds a key and the sequence number of the
+/// next frame. The key is wiped on drop, and can be neither copied nor printed.
 pub struct FrameKey {
     /// The keyed HMAC state; `None` if frames have no tags.
     keyed: Option<Box<Hmac<Sha256>>>,
@@ -65,7 +65,7 @@ impl FrameKey {
     }
 }
 
-/// The keys of both directions of one connection, as one end uses them.
+/// The two frame authentication keys that one end of a connection holds: one for sending and one for receiving.
 pub struct Keys {
     /// Signs the frames that this end sends.
     pub send: FrameKey,
@@ -74,7 +74,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Returns placeholder keys for an encrypted connection, whose frames need no tags.
+    /// Returns keys that add no MAC to frames. Use them on TLS connections, where TLS already authenticates the data.
     pub(crate) fn untagged() -> Self {
         Self { send: FrameKey { keyed: None, next: 0 }, receive: FrameKey { keyed: None, next: 0 } }
     }

@@ -24,8 +24,8 @@ pub(crate) struct Terms {
     pub tls: Option<Credential>,
     /// Index of the cluster secret that the handshake used. A node has two secrets during a rotation.
     pub secret: usize,
-    /// A MAC over both hello messages, used as the only ALPN protocol name in the TLS handshake. TLS thus succeeds only
-    /// between the two nodes that exchanged these hellos.
+    /// Ties the TLS session to the authentication handshake before it. The value is a MAC over that handshake's opening
+    /// messages. Both ends use it as their only ALPN protocol name, so TLS fails if the values differ.
     pub binding: [u8; 16],
     /// The acceptor's UDP port for QUIC; `None` if the acceptor does not offer QUIC.
     pub quic_port: Option<u16>,

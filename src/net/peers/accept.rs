@@ -219,7 +219,7 @@ impl Inner {
         judged.refusal.is_none()
     }
 
-    /// Starts the task that answers the calls of an authenticated peer, once `channel` is ready.
+    /// Spawns a task that serves an authenticated peer. The task waits for `channel`, and then answers the peer's RPCs.
     pub(super) fn admit(
         self: &Rc<Self>,
         from: IpAddr,
@@ -306,7 +306,8 @@ async fn answer(inner: &Rc<Inner>, channel: Channel, from: IpAddr, peer: PeerIde
     }
 }
 
-/// A guard that, while it lives, counts a request's size against this node's memory limit for unanswered calls.
+/// A memory reservation for one incoming request. The reserved bytes count against this node's limit for unanswered
+/// requests. Dropping the reservation releases the bytes.
 struct Charge {
     bytes: usize,
     of: Rc<Cell<usize>>,
@@ -327,8 +328,7 @@ struct Answerer {
     open: Rc<[Cell<usize>; 3]>,
     /// The memory reservation ([`Charge`]) of each partly received request, indexed by [`Class`].
     charges: [Option<Charge>; 3],
-    /// If this is a QUIC stream that began as 0-RTT data, only these kinds of call are accepted. See
-    /// [`Channel::early_kinds`].
+    /// The RPC types to accept, or `None` to accept all. See [`Channel::early_kinds`].
     early_kinds: Option<&'static [u16]>,
 }
 

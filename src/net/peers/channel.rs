@@ -17,8 +17,8 @@ pub(super) struct Channel {
     pub stream: Box<dyn Duplex>,
     pub keys: Keys,
     pub transport: Transport,
-    /// The kinds of RPC call that are allowed on a QUIC stream that began as 0-RTT data. This is `None` for all other
-    /// streams, which allow every kind.
+    /// The RPC types allowed on this channel, or `None` to allow all. Only QUIC streams opened with 0-RTT data are
+    /// restricted, because an attacker can replay such data.
     pub early_kinds: Option<&'static [u16]>,
 }
 

@@ -9,7 +9,7 @@ use crate::auth::{Encryption, Secret};
 /// Limits on the memory and sockets that connections to peers may use.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Maximum number of calls in flight per class and peer.
+    /// Maximum number of calls in flight for one peer, counted separately for each priority class.
     pub calls_max: usize,
     /// Maximum number of bytes queued for one peer, per [`Class`]. If the queue is empty, it accepts one message even
     /// if that message exceeds the limit.
@@ -54,8 +54,8 @@ pub struct Config {
     pub limits: Limits,
     /// Time limit for name resolution, connection and handshake together.
     pub connect_timeout: Duration,
-    /// Time limit for opening a stream between shards. Concurrent attempts to one node are limited, so this includes
-    /// any time spent waiting for earlier attempts.
+    /// Timeout for opening a stream to a shard on another node. It includes time spent queued behind other attempts to
+    /// reach that node.
     pub stream_timeout: Duration,
     /// Time limit for an incoming connection to authenticate itself.
     pub handshake_timeout: Duration,
@@ -113,8 +113,10 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns which connection carries calls of `class`. A connection is identified by the most urgent class that it
-    /// carries. For example, with two connections per peer, `Append` maps to `Urgent`.
+    /// Selects the connection for an RPC of this priority class. Returns `class` itself if that class has a dedicated
+    /// connection, and otherwise `Urgent`, which stands for the shared connection.
+    ///
+    /// `Bulk` has a dedicated connection if there are at least two connections per peer. `Append` needs at least three.
     pub(super) fn lane(&self, class: Class) -> Class {
         match (class, self.connections_per_peer) {
             (Class::Bulk, 2..) | (Class::Append, 3..) => class,

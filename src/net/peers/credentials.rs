@@ -34,8 +34,8 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Finds the cluster secret that the dialer used. Calls `under` with each secret in turn to check the dialer's
-    /// proof, and returns the first successful result.
+    /// Authenticates the dialer by running the callback with each accepted cluster secret. Returns the first success,
+    /// and records in it which secret matched.
     pub fn verdict(&self, under: impl Fn(&Secret) -> Verdict) -> Verdict {
         for (index, secret) in self.secrets.iter().enumerate() {
             if let Ok((mut judged, verdict)) = under(secret) {
@@ -46,9 +46,10 @@ impl Credentials {
         Err(HandshakeError::WrongSecret)
     }
 
-    /// Returns this node's key and the rule for verifying the peer, for a TLS session that uses `credential`. If the
-    /// key is derived from a cluster secret, `secret` is that secret's index in `secrets`. Returns `None` if
-    /// `credential` requires a certificate and this node has none.
+    /// Returns the keys with which both ends authenticate a TLS session. Returns `None` if `credential` asks for a
+    /// certificate and this node has none.
+    ///
+    /// `secret` is an index into `self.secrets`, which holds two cluster secrets during a rotation.
     #[cfg(feature = "tls")]
     pub fn trust(&self, credential: Credential, secret: usize, peer: Option<NodeId>) -> Option<Trust> {
         Some(match credential {
@@ -57,8 +58,7 @@ impl Credentials {
         })
     }
 
-    /// Returns the TLS settings for a connection whose node handshake is done, or `None` if the nodes did not agree on
-    /// TLS.
+    /// Returns the settings for starting TLS on an authenticated connection, or `None` if the nodes chose plaintext.
     #[cfg(feature = "tls")]
     pub fn tls(&self, judged: &Judged) -> Option<Tls> {
         let terms = &judged.terms;
@@ -92,11 +92,11 @@ impl Peers {
         });
     }
 
-    /// Makes new connections use this certificate, if the other node has one too. With
-    /// [`Encryption::Required`](crate::auth::Encryption::Required), nodes without a certificate are refused.
+    /// Sets this node's certificate and trusted CAs for new connections. Removing a CA closes all RPC connections, so
+    /// that every peer is verified again.
     ///
-    /// `certificate` also lists the CAs to trust. If a previously trusted CA is missing from that list, all RPC
-    /// connections are closed, so that every peer is verified again.
+    /// The certificate is used only with peers that also have one. With
+    /// [`Encryption::Required`](crate::auth::Encryption::Required), other peers are refused.
     #[cfg(feature = "tls")]
     pub fn set_certificate(&self, certificate: impl Into<Arc<Certificate>>) {
         let certificate = certificate.into();

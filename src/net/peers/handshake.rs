@@ -12,8 +12,8 @@ use crate::auth::{
     PeerIdentity, Purpose, Secret, VERDICT_LEN,
 };
 
-/// The dialer's inputs to a handshake. `me` is the dialer's identity. `knows` looks up another node in the dialer's
-/// copy of the metadata.
+/// The inputs that the dialing node needs for a handshake. They include its secret, its identity, and a function that
+/// looks up other nodes in its metadata.
 pub(super) struct Own<'a> {
     pub secret: &'a Secret,
     pub me: PeerIdentity,
@@ -28,7 +28,7 @@ pub(super) fn nonce() -> io::Result<[u8; NONCE_LEN]> {
     if drawn == NONCE_LEN { Ok(nonce) } else { Err(io::Error::other("the host has too little entropy")) }
 }
 
-/// Runs the dialer's end of the handshake. [`Judged::refusal`] says whether the connection was accepted.
+/// Runs the handshake on an outbound connection. A refused connection also returns `Ok`, with [`Judged::refusal`] set.
 pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     own: &Own<'_>,
@@ -54,10 +54,13 @@ pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     Ok(Box::new(judged))
 }
 
-/// Runs the acceptor's end of the handshake. Calls `hear` to handle the dialer's hello message, and then `judge` to
-/// verify the dialer's proof. In the result, [`Judged::refusal`] says whether the connection was accepted.
+/// Runs the handshake on the accepting node, with two callbacks:
+/// - `hear` handles the dialer's hello message.
+/// - `judge` verifies the dialer's proof that it knows the secret.
 ///
-/// This function's future must stay small, because there is one for every unauthenticated connection. Each local value
+/// A refused connection also returns `Ok`, with the reason in [`Judged::refusal`].
+///
+/// This function's future must stay small, because every unauthenticated connection has such a future. Each local value
 /// is therefore dropped right after its use.
 pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,

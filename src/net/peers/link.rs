@@ -194,8 +194,7 @@ impl Link {
     }
 }
 
-/// A guard that is dropped when the caller stops waiting for the response. It then cancels the call, if the call is
-/// still pending.
+/// A drop guard that cancels a pending RPC when the caller stops waiting for the response.
 struct GivenUp<'a> {
     link: &'a Link,
     class: Class,
@@ -251,7 +250,8 @@ impl Handler for Caller<'_> {
 /// between half of the bound and the full bound, so that nodes do not all reconnect at the same moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
-    /// Upper bound of the pause before reconnecting, after the first failure.
+    /// Maximum delay of the first reconnection attempt. The actual delay is random, between half of this value and the
+    /// full value.
     pub first: Duration,
     /// Upper bound of the pause before reconnecting, however many attempts have failed.
     pub max: Duration,

@@ -81,7 +81,8 @@ struct Inner {
     quic: std::cell::OnceCell<quic::Quic>,
     me: Cell<PeerIdentity>,
     addresses: RefCell<BTreeMap<NodeId, Endpoint>>,
-    /// Each node's disk id in the committed metadata.
+    /// The id of each node's data directory, according to the cluster metadata. A node that presents another id is
+    /// refused.
     disks: RefCell<BTreeMap<NodeId, DiskId>>,
     /// The outbound RPC links, keyed by peer and priority class. A link that several classes share is stored once,
     /// under the most urgent of them. For example, a link for `Urgent` and `Append` calls is stored under `Urgent`.

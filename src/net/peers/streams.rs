@@ -1,14 +1,15 @@
-//! Opens and accepts streams: connections between a local shard and a shard on another node. A stream uses the same
-//! port and node handshake as an RPC connection. After that handshake, the socket is handed to the local shard. The
-//! shard runs the TLS handshake, because a thousand streams may open at once and would overload the control core.
+//! Opens and accepts streams: connections between a local shard and a shard on another node. Streams use the RPC port.
+//! A stream is set up in three steps:
 //!
-//! This code runs on the control core's thread. Each end accepts a stream only if the committed metadata lists the
-//! other node's current incarnation. Along with the socket, the shard gets the other node's registration epoch from
-//! that metadata. The control core does not track a stream after the handover. If the other node later registers a new
-//! incarnation, the shard itself must close the stale stream.
+//! 1. The control core, which runs this code, authenticates the other node as for an RPC connection. The committed
+//!    metadata must list the other node's current process.
+//! 2. The control core hands the socket to the shard, along with the other node's broker epoch.
+//! 3. The shard runs the TLS handshake, if any. A thousand streams may open at once, which would overload the control
+//!    core.
 //!
-//! The handover loses no data. Handshake messages have fixed sizes, and exactly those bytes are read from the socket,
-//! without buffering. Any data that the peer sends right afterwards stays in the kernel until the shard reads it.
+//! After the handover, the shard itself must close the stream if the other node restarts and registers again.
+//!
+//! The handover loses no data, because step 1 reads exactly its own fixed-size messages from the socket.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -49,12 +50,12 @@ pub struct Stream {
     pub socket: OwnedFd,
     /// The node at the other end.
     pub node: NodeId,
-    /// The other node's registration epoch, taken from this node's metadata. The registration and the handshake came
-    /// from the same run (incarnation) of the other node.
+    /// The registration epoch (Kafka's broker epoch) of the remote process. It never belongs to an earlier process of
+    /// the same node.
     pub epoch: RegistrationEpoch,
     /// The shard of this node that gets the socket.
     pub local_shard: ShardId,
-    /// The shard of the other node.
+    /// The shard at the other end of the stream.
     pub remote_shard: ShardId,
     /// Whether this node opened the stream.
     pub dialed: bool,
@@ -71,7 +72,7 @@ pub(super) struct Streams {
     dials: BTreeMap<NodeId, Rc<Semaphore>>,
 }
 
-/// The destination of accepted streams: the number of local shards, and the channel that delivers the streams.
+/// Delivers accepted streams to the local shards.
 struct Taker {
     shards: u16,
     accepted: mpsc::Sender<Stream>,

@@ -26,11 +26,11 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Bundles `key` with the trusted CAs. First verifies its certificate as a peer would: the certificate must name
-    /// `node` and chain to one of `authorities`.
+    /// Creates this node's TLS identity. `key` holds the private key and its certificate chain, and `authorities` holds
+    /// the trusted CAs.
     ///
     /// # Errors
-    /// When the certificate does not name the node, is not valid now, or is not signed by one of the authorities.
+    /// Fails if the certificate does not name `node`, is not valid now, or is not signed by a trusted CA.
     pub fn new(key: Arc<CertifiedKey>, authorities: RootCertStore, node: NodeId) -> Result<Self, String> {
         let (leaf, intermediates) = key.cert.split_first().ok_or("there is no certificate")?;
         let (cluster, _) = names(leaf).into_iter().find(|(_, named)| *named == node).ok_or_else(|| {

@@ -32,7 +32,7 @@ pub(crate) fn server_name() -> ServerName<'static> {
     SERVER_NAME.try_into().expect("it is a valid name")
 }
 
-/// Derives the TLS key that all nodes with this secret present.
+/// Derives a TLS key pair from the cluster secret. All nodes with the same secret get the same key pair.
 pub(crate) fn derive_key(secret: &Secret) -> Arc<CertifiedKey> {
     let encoded = Zeroizing::new([PKCS8_PREFIX, &secret.derive(TLS_KEY)[..]].concat());
     let key = sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(&encoded[..])).expect("any 32 bytes are a seed");
@@ -43,9 +43,10 @@ pub(crate) fn derive_key(secret: &Secret) -> Arc<CertifiedKey> {
 /// How the two ends of a TLS session authenticate each other.
 #[derive(Clone, Debug)]
 pub(crate) enum Trust {
-    /// Both ends present this key.
+    /// Both ends authenticate with the same key pair, which is derived from the cluster secret.
     Derived(Arc<CertifiedKey>),
-    /// Both ends present certificates of the same cluster. The peer's certificate must name `peer`, if that is given.
+    /// Each end presents a certificate, and both certificates must name the same cluster. If `peer` is set, the remote
+    /// certificate must also name that node id.
     Certified { own: Arc<Certificate>, peer: Option<NodeId> },
 }
 

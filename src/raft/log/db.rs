@@ -1,24 +1,23 @@
 //! The redb database that stores the Raft log.
 //!
-//! Each batch of changes is first made durable in the [`Journal`], a write-ahead file. The journaled changes are
-//! applied to the tables later, in one transaction: when the journal is full, or when the log is next opened.
-//!
-//! In the table below, a *round* is one pass through the journal file. An *envelope* is a value with a header that
-//! gives its kind, version and checksum.
+//! Changes first go to the [`Journal`], a write-ahead file. A checkpoint copies them into the tables when the journal
+//! is full, or when the log is opened. The journal is then reused from its start. Each use is a numbered *round*.
 //!
 //! | table | key | value |
 //! |---|---|---|
 //! | `format` | () | the version of this layout |
-//! | `marks` | `disk`, `vote`, `committed`, `purged` | an envelope |
-//! | `marks` | `round` | the journal's current round (u64, little endian); its changes are not in the tables yet |
-//! | `entries` | index | an envelope with the term and the payload |
+//! | `marks` | `disk`, `vote`, `committed`, `purged` | the disk id, the Raft vote, and two log positions |
+//! | `marks` | `round` | the journal's current round (u64, little endian, no header) |
+//! | `entries` | log index | the entry's term and payload |
 //!
-//! In the journal, a change is `[what u8][index u64][length u32]`, little endian, followed by `length` bytes, which
-//! become the value in the table. Replaying changes is safe as long as their order is kept.
+//! Except for `round`, each value in `marks` and `entries` starts with a header: its kind, version and checksum.
+//!
+//! In the journal, a change is `[operation u8][index u64][length u32]`, little endian, followed by `length` bytes.
+//! These bytes become the value in the table. Replaying changes is safe as long as their order is kept.
 //!
 //! Every commit is flushed before it returns. Opening the database verifies the checksum of every page. The log thread
-//! writes to the database, and the control core reads from it when an entry is no longer in memory. redb allows both at
-//! the same time.
+//! writes to the database. The control core reads from the database when an entry is no longer in memory. redb allows
+//! both at the same time.
 
 #![expect(
     clippy::disallowed_types,
@@ -66,7 +65,7 @@ pub struct Place {
     pub journal: Backend,
     /// File that records how far the journal is known to be durable.
     pub mark: Backend,
-    /// Size of a new journal in bytes.
+    /// Size in bytes that is preallocated for the journal (the write-ahead file) when the log is created.
     pub journal_bytes: u64,
 }
 
@@ -100,7 +99,7 @@ pub(super) enum Op<'a> {
     Committed(Option<LogId>),
 }
 
-/// The log's metadata: its disk id, the vote, and the committed, purged, first and last positions.
+/// The Raft log's disk id and vote, and its committed, purged, first and last positions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Marks {
     pub disk: DiskId,
@@ -124,11 +123,11 @@ pub(super) struct Db {
     closed: AtomicBool,
 }
 
-/// Where a batch was made durable.
+/// Where `Db::write` stored a batch of changes: in the write-ahead journal, or directly in the database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum In {
     Journal,
-    /// This batch and all earlier batches are in the database.
+    /// The journal was full, so the batch and the journal's contents were both committed to the database.
     Database,
 }
 
@@ -181,7 +180,8 @@ impl Db {
             .expect("only the log thread takes it away, and it puts one back before it goes on"))
     }
 
-    /// Makes `ops` durable, atomically and in order. Returns whether they went to the journal or to the database.
+    /// Makes `ops` durable, atomically and in order, and returns where they were stored. They normally go to the
+    /// write-ahead journal. If the journal is full, one database transaction commits its contents and `ops`.
     pub fn write<'a>(&self, ops: impl Iterator<Item = Op<'a>>) -> Result<In, Failure> {
         let mut journal = self.journal.lock().unwrap_or_else(PoisonError::into_inner);
         let journal =
@@ -215,11 +215,11 @@ impl Db {
         *self.database.write().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Reads entries from the start of `range`, as many as fit into `bytes_max`
-    /// but at least one. Returns `None` while the database is being opened again.
+    /// Reads entries from the start of `range`: as many as fit into `bytes_max`, but at least one. Returns `None` while
+    /// the database is being reopened.
     ///
     /// # Errors
-    /// When an entry is missing or damaged, or the log is closed.
+    /// Fails if an entry is missing or damaged, or if the log is closed.
     pub fn read(&self, range: Range<u64>, bytes_max: usize) -> Option<Result<Vec<LogEntry>, StoreError>> {
         let Some(found) = self.with(|database| read(database, range, bytes_max)) else {
             let reason = || "the metadata log is closed".to_owned();
@@ -257,7 +257,8 @@ fn found_new(database: &Database, disk: DiskId) -> Result<(), Failure> {
     Ok(txn.commit()?)
 }
 
-/// Reads the log's disk id and the journal's current round. A round is one pass through the journal file.
+/// Reads the two values that identify valid records in the write-ahead journal: the data directory's id and the round
+/// number. The round number increases each time the journal file is reused.
 fn read_owner(database: &Database) -> Result<(DiskId, u64), Failure> {
     let marks = database.begin_read()?.open_table(MARKS)?;
     let disk = mark(&marks, "disk", DISK)?.ok_or_else(|| Failure::Damaged("it has no disk id".into()))?;
@@ -350,8 +351,8 @@ fn take_change<'a>(changes: &mut &'a [u8]) -> Option<(What, u64, &'a [u8])> {
     Some((What::of(head[0])?, index, bytes))
 }
 
-/// Applies the changes to the tables. The same transaction stores `round`, the number of the journal's next pass
-/// through its file.
+/// Checkpoints the write-ahead journal: applies `changes` to the tables and stores the next round number, in one
+/// transaction. Recovery replays only journal records with the stored round number, so it skips these changes.
 fn store(database: &Database, mut changes: &[u8], round: u64) -> Result<(), Failure> {
     let txn = begin_write(database)?;
     {

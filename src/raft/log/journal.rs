@@ -1,22 +1,24 @@
-//! The journal is a small write-ahead file in front of the database that stores the Raft log. It makes each batch of
-//! changes durable by writing one record.
+//! The journal: a small write-ahead file for the Raft log's database. Each batch of changes becomes one record in the
+//! journal. Writes to the journal are synchronous, so a record is durable when its write returns.
 //!
-//! This module is part of the Raft driver, and runs on the log's thread. A record is durable when its write has
-//! returned. One pass through the file is called a round. When the file is full, the round's changes are applied to the
-//! database in one transaction. That transaction also stores the number of the next round, so its commit ends the old
-//! round. Opening the journal returns the changes of the current round.
+//! This module is part of the Raft driver, and runs on the log's thread.
 //!
-//! Records use the framing of [`crate::store::record`]. The `owner` field holds the log's disk id, and the body holds
-//! the changes.
+//! The file is reused in numbered *rounds*, each of which fills the file from its start. When the file is full, one
+//! transaction applies the round's changes to the database. That transaction also stores the number of the next round,
+//! so its commit ends the old round. Opening the journal returns the changes of the current round.
 //!
-//! Recovery stops at the first unreadable record, and assumes that a power failure tore it. But records are numbered,
-//! and each is durable before the next is written. So if a higher-numbered record follows, the unreadable record was
-//! once complete and has been damaged since. Opening the journal then fails.
+//! Records use the framing of [`crate::store::record`]. The `owner` field holds the disk id, which identifies the
+//! node's data directory. The body holds the changes.
 //!
-//! That check cannot detect damage to the last record, so a separate *mark file* stores how far the journal is known to
-//! be durable. Its layout is `[magic u32][crc u32][disk u128][round u64][number u64]`, where `number` is the next
-//! record's sequence number. The mark is written after each record but not flushed, so it costs almost nothing. After a
-//! power failure it may be a few seconds old, and then covers fewer records.
+//! Recovery stops at the first unreadable record, and assumes that a power failure tore the record. But records are
+//! numbered, and each record is durable before the next is written. So if a higher-numbered record follows, the
+//! unreadable record was once complete and has been damaged since. Opening the journal then fails.
+//!
+//! That check cannot detect damage to the last record. A second file, the *mark file*, therefore stores how far the
+//! journal is known to be durable. Its layout is `[magic u32][crc u32][disk u128][round u64][number u64]`, where
+//! `number` is the next record's sequence number. The mark file is updated after each record. Unlike the journal, the
+//! mark file is not flushed, so the update costs almost nothing. After a power failure, the mark may be a few seconds
+//! old and cover fewer records.
 
 use std::io;
 
@@ -39,12 +41,13 @@ pub(super) struct Journal {
     len: usize,
     disk: DiskId,
     round: u64,
-    /// The next record's sequence number within the current pass through the file.
+    /// The next record's sequence number. It restarts at 0 whenever the file is reused from its beginning.
     number: u64,
     /// Offset of the next record in the file.
     at: usize,
     record: Block,
-    /// The changes journaled in the current pass through the file, followed by those that are not written yet.
+    /// The encoded changes since the last checkpoint into the Raft log's database. A batch that is still being built is
+    /// at the end.
     changes: Vec<u8>,
     /// Length of the prefix of `changes` that is already written to the journal, in bytes.
     recorded: usize,
@@ -58,8 +61,10 @@ fn mark_of(disk: DiskId) -> Mark {
     Framing { magic: *b"HWRM", owner: disk.0.to_le_bytes() }
 }
 
-/// Reads the mark file and returns `(round, number)`. `round` identifies a pass through the journal file. The first
-/// `number` records of that pass are known to be durable.
+/// Reads the journal's last known durable position from the file `mark`. Returns `None` if that file holds no valid
+/// position.
+///
+/// The position is `(round, record count)`. A new round begins each time the journal file is reused.
 fn read_mark(mark: &Backend, disk: DiskId) -> io::Result<Option<(u64, u64)>> {
     let mut bytes = [0; MARK_BYTES];
     if mark.len()? < MARK_BYTES as u64 {
@@ -81,8 +86,11 @@ pub(super) fn make(file: &impl StorageBackend, bytes: u64) -> io::Result<()> {
 }
 
 impl Journal {
-    /// Opens the journal and recovers the records of the given `round` (one pass through the file). These records are
-    /// not in the database yet. [`Self::changes`] returns their changes.
+    /// Opens the journal and recovers the changes that are not in the database yet. [`Self::changes`] then returns
+    /// them.
+    ///
+    /// The file is reused in numbered rounds, and `round` is the current one. Records left from earlier rounds are
+    /// ignored.
     pub fn open(file: Backend, mark: Backend, disk: DiskId, round: u64) -> Result<Self, Failure> {
         let io = |error| Failure::Redb(redb::Error::Io(error));
         let len = usize::try_from(file.len().map_err(io)?).unwrap_or(0) / BLOCK * BLOCK;
@@ -121,12 +129,14 @@ impl Journal {
         self.round
     }
 
-    /// Returns the changes that are not in the database yet, in order: journaled first, then pending.
+    /// Returns the encoded changes that are not in the Raft log's database yet, oldest first. The newest changes may
+    /// not be durable yet.
     pub fn changes(&self) -> &[u8] {
         &self.changes
     }
 
-    /// Starts a batch and returns the buffer for its changes. Discards any unwritten changes.
+    /// Starts a batch of Raft log changes, and returns the buffer to append them to. If the previous batch was never
+    /// written, for example after an I/O error, its leftover bytes are dropped.
     pub fn begin(&mut self) -> &mut Vec<u8> {
         self.changes.truncate(self.recorded);
         &mut self.changes
@@ -156,7 +166,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Notes in the mark file that all records so far are durable.
+    /// Saves the journal's durable position in a separate file. Recovery uses this position to distinguish a damaged
+    /// last record from a torn write.
     fn put_mark(&self) {
         let mut bytes = [0; MARK_BYTES];
         mark_of(self.disk).seal(&mut bytes, self.round, self.number);

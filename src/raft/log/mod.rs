@@ -40,7 +40,8 @@ use crate::store::StoreError;
 pub const FILE_NAME: &str = "log.redb";
 /// Name of the journal's file in the Raft folder.
 pub const JOURNAL_NAME: &str = "log.journal";
-/// Name of the file that records how far the journal is known to be durable. Older releases ignore the file.
+/// Name of the file that holds the last known durable position in the Raft log's write-ahead journal. Recovery uses the
+/// position to tell corruption from a torn write. Older releases ignore the file.
 pub const MARK_NAME: &str = "log.mark";
 
 /// Capacity of the log thread's write queue. openraft waits while the queue is full.
@@ -256,7 +257,8 @@ impl LogReader {
         self.0.state.borrow().vote
     }
 
-    /// Whether a caller is waiting for a write to become durable. Writes blocked on a full disk do not count.
+    /// Whether the log thread is busy with a write that Raft is waiting for. Returns false while the thread is only
+    /// waiting for disk space.
     #[cfg(test)]
     pub fn is_writing(&self) -> bool {
         let waits_for_space = self.is_full() && !self.0.progress.ends.load(Ordering::Relaxed);
@@ -346,13 +348,13 @@ impl RaftLogReader<TypeConfig> for LogReader {
 }
 
 impl LogStore {
-    /// Reserves a slot in the log thread's queue. The caller can then update the in-memory state and enqueue the write
-    /// without an `await`, so it cannot be cancelled between the two.
+    /// Reserves a slot in the log thread's queue, so that enqueuing a write needs no `await`. Cancellation then cannot
+    /// separate an in-memory update from its write.
     async fn place(&self) -> io::Result<mpsc::Permit<'_, Write>> {
         self.queue.reserve().await.map_err(|_| io::Error::other("the thread of the metadata log has ended"))
     }
 
-    /// Increments the count of writes whose callers are waiting for durability. Despite its name, this does not block.
+    /// Increments the count of writes that Raft is waiting for. Tests read the count to see whether the log is busy.
     fn wait(&self) {
         self.reader.0.progress.waiting.fetch_add(1, Ordering::Release);
     }

@@ -49,14 +49,12 @@ impl Disks {
         self.journal.fail_writes(kind);
     }
 
-    /// Simulates a power failure while the log's thread may still be writing. The disks crash one by one, and a crashed
-    /// disk silently drops writes, so the order matters:
-    ///
-    /// - The mark file, which stores how far the journal is durable, crashes first. Otherwise it could vouch for a
-    ///   record that the journal has dropped.
-    /// - The database crashes last. Otherwise changes could be lost twice: the database would drop them, and the
-    ///   journal would overwrite its own copy.
+    /// Simulates a power failure while the log's thread may still be writing.
     fn crash(&self, random: &mut Xoshiro256PlusPlus) -> Self {
+        // A crashed disk silently drops writes, so the order matters:
+        // - The mark file crashes before the journal. Otherwise it could declare a dropped journal record durable.
+        // - The journal crashes before the database. Otherwise the thread could overwrite journal records after a
+        //   dropped database commit, and lose those changes.
         let (mark, journal) = (self.mark.crash(random), self.journal.crash(random));
         Self { database: self.database.crash(random), journal, mark }
     }

@@ -64,13 +64,14 @@ impl Write {
 /// State that the log's thread and the control core share.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// Number of writes applied to the database. Later writes are durable only in the journal, or not durable yet.
+    /// Number of writes that have been applied to the database. This excludes writes that are still queued, or are only
+    /// in the write-ahead journal.
     pub written: AtomicU64,
-    /// Number of pending writes that have a waiter.
+    /// Number of unfinished writes for which openraft awaits a confirmation of durability.
     pub waiting: AtomicU64,
     /// Whether the most recent write attempt failed because the disk was full.
     pub full: AtomicBool,
-    /// Whether the node is shutting down, so that writes no longer wait for disk space.
+    /// Set when the node shuts down. From then on, a write to a full disk is dropped instead of retried.
     pub ends: AtomicBool,
 }
 
@@ -134,8 +135,8 @@ impl LogWriter {
         Contents { votes, entries: self.batch.iter().map(Write::entries).sum() }
     }
 
-    /// Writes and acknowledges the current batch. Defers the batch instead if no caller waits for it and it has fewer
-    /// than `LAZY_MAX` writes. If the disk is full, returns how long to wait before retrying.
+    /// Flushes the current batch if a caller is waiting for it, or if it has reached `LAZY_MAX` writes. Then notifies
+    /// the waiting callers. If the disk is full, returns the delay before the next attempt.
     pub fn write(&mut self) -> Option<Duration> {
         if self.failed.is_none() && self.batch.len() < LAZY_MAX && self.batch.iter().all(Write::is_lazy) {
             return None;
@@ -143,7 +144,7 @@ impl LogWriter {
         self.write_and_answer()
     }
 
-    /// Writes the deferred writes and closes the log. Call this when the queue is closed.
+    /// Flushes any remaining writes and closes the log. Call this once no more writes can arrive.
     pub fn end(mut self) {
         if self.failed.is_none() && !self.batch.is_empty() {
             // A failure does not matter: these writes only save work at the next start.

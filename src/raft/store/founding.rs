@@ -30,8 +30,11 @@ pub(super) fn answer(call: Incoming, members: &Members) {
     call.answer(envelope::seal(MEMBERS, members).into());
 }
 
-/// Asks the other founders whether the group exists. If the group has yet to be bootstrapped, returns its initial
-/// members. Returns `None` if the group exists and includes this member, and fails if it exists without this member.
+/// Decides whether a new Raft group must be bootstrapped, by asking all `founders` (the configured initial members).
+///
+/// - Returns the initial membership if no founder belongs to a group yet.
+/// - Returns `None` if no bootstrap is needed, because the group exists and includes this member.
+/// - Fails if the group exists without this member.
 pub(super) async fn agree(peers: &Peers, founders: &BTreeMap<NodeId, HostPort>) -> Result<Option<Members>> {
     let (me, mut logged) = (peers.me(), Vec::new());
     let lost = || {

@@ -39,8 +39,8 @@ use crate::store::folder::{Directory, Folder as _};
 const WAITING_MAX: usize = 65_536;
 /// How long a new member may take to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(600);
-/// The cluster id that every `Store` uses. It keeps the members of an application's Raft group from connecting to
-/// Highwater nodes, even if both use the same secret.
+/// The fixed cluster id that the members of an application's Raft group (a `Store`) send in handshakes. Highwater
+/// brokers have a different cluster id. A member therefore cannot connect to a broker, even if the two share a secret.
 const STORES: ClusterId = ClusterId(u128::from_be_bytes(*b"highwater stores"));
 /// Schema of the `member` file, which stores the member's id and its last incarnation.
 const IDENTITY: Schema = Schema { name: "member of a Raft store", kind: 23, schema: 1 };
@@ -59,15 +59,16 @@ pub(super) enum Order {
     Stop,
 }
 
-/// The state that a member publishes on a watch channel, for the store's handles to read. The channel closes once the
-/// member has stopped and has unlocked its folder.
+/// The status of the local Raft store replica, published on a watch channel. The channel closes once the replica has
+/// stopped and released the lock on its data directory.
 pub(super) struct Progress {
     pub version: u64,
     pub failure: Option<Error>,
 }
 
 impl Progress {
-    /// Returns the error that operations fail with after the member has stopped.
+    /// Returns the error for operations on a Raft store that has stopped. This is the failure that stopped the store,
+    /// if there was a failure.
     pub fn error(&self) -> Error {
         self.failure.clone().unwrap_or_else(|| Error::new(ErrorKind::Stopped, "the Raft store has stopped"))
     }
@@ -114,7 +115,8 @@ pub(super) fn start(config: StoreConfig, machine: Box<dyn Erased>) -> Result<Han
     thread.map(|_| (propose, order, watched)).map_err(environment)
 }
 
-/// Locks and opens the member's folder, rebuilds `state` from it, and begins a new incarnation.
+/// Locks the data directory, restores `state` from it, and increments the start counter stored there. Returns the lock
+/// file, the Raft storage and the new count.
 fn open(config: &StoreConfig, state: &mut Versioned) -> Result<(File, Storage, Incarnation)> {
     let path = config.data_dir.display();
     let failed = |error| environment(format!("{path}: {error}"));
@@ -145,7 +147,8 @@ fn open(config: &StoreConfig, state: &mut Versioned) -> Result<(File, Storage, I
     Ok((lock, storage, Incarnation(last + 1)))
 }
 
-/// Completion callbacks for the commands and reads in this member's in-flight log entry.
+/// The callbacks to run when this member's pending proposal is applied. A member proposes one log entry at a time, as a
+/// batch of commands. Linearizable reads wait for the same entry.
 #[derive(Default)]
 struct Flight {
     commands: Vec<Done>,

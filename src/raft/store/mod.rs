@@ -39,7 +39,8 @@ const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;
 /// not by name. The only compatible change to these types is therefore to add variants at the end of an enum. Serde's
 /// untagged enums, flattened fields and conditionally skipped fields cannot be stored.
 pub trait StateMachine: Default + Serialize + DeserializeOwned + Send + 'static {
-    /// A change of the state. Its encoded size is limited to 1,023 KiB.
+    /// A command that modifies the state. An encoded command may take up to 1,023 KiB, which leaves room for framing in
+    /// a 1 MiB log entry.
     type Command: Serialize + DeserializeOwned;
     /// The result of a command, returned to its proposer.
     type Answer: Send + 'static;

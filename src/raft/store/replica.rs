@@ -11,7 +11,8 @@ use crate::handle::Result;
 use crate::metadata::envelope::{self, Schema};
 use crate::raft::owner::{Replica, State};
 
-/// The format of a Raft log entry: a list of encoded commands. An entry proposed only for reads has an empty list.
+/// The format of a Raft log entry: a list of encoded commands. The list is empty if the entry serves only as a barrier
+/// for linearizable reads.
 pub(super) const COMMANDS: Schema = Schema { name: "commands of a Raft store", kind: 22, schema: 1 };
 /// Maximum size of an encoded state in bytes.
 const STATE_BYTES_MAX: usize = 1 << 31;
@@ -20,8 +21,8 @@ const STATE_BYTES_MAX: usize = 1 << 31;
 pub(super) type Done = Box<dyn FnOnce(Result<&mut dyn Any>) + Send>;
 
 pub(super) trait Erased: Any + Send {
-    /// Applies an encoded command and passes the answer to `done`. The answer is wrapped in `Some`, so that the
-    /// callback can move it out with `Option::take`.
+    /// Decodes and applies a command, and passes the answer to `done`. The answer is passed as a type-erased
+    /// `&mut Option<Answer>`, so that `done` can take ownership of it.
     fn apply_encoded(&mut self, command: &[u8], done: Option<Done>) -> postcard::Result<()>;
     fn save(&self) -> postcard::Result<Vec<u8>>;
     fn load(&mut self, saved: &[u8]) -> postcard::Result<()>;
@@ -48,12 +49,13 @@ impl<M: StateMachine> Erased for M {
 
 pub(super) struct Versioned {
     pub machine: Box<dyn Erased>,
-    /// The log position of the last applied command or restored snapshot, whichever came later.
+    /// The revision of the state. Applying a command or restoring a snapshot sets it.
     pub version: u64,
 }
 
 impl Versioned {
-    /// Applies a log entry. If this member proposed the entry, `waiting` has one callback per command in the entry.
+    /// Applies a log entry, which is a batch of commands, to the state machine. The callbacks in `waiting` receive the
+    /// commands' answers, in order. That list is empty if another member proposed the entry.
     pub fn apply(&mut self, revision: Revision, entry: &[u8], waiting: Vec<Done>) -> Result<(), String> {
         let commands: Vec<Bytes> = envelope::open(COMMANDS, entry).map_err(|error| error.to_string())?;
         let mut waiting = waiting.into_iter();

@@ -1,7 +1,7 @@
 //! A Raft group in one process, with in-memory disks. Its network delays and drops messages, and can be partitioned.
 //!
-//! Tokio's clock is paused, so it advances only when no task is ready. The log threads run in real time. To keep the
-//! clock from jumping ahead, one task keeps the runtime busy while a caller waits for a log write.
+//! Time is simulated: whenever all tasks are idle, Tokio jumps to the next timer. Log writes run on real threads, so a
+//! jump could make them seem slow. A busy task therefore prevents jumps while a write is pending.
 
 #![expect(clippy::disallowed_types, reason = "the control core and the log's thread share a disk")]
 
@@ -96,7 +96,7 @@ pub(super) struct HubState {
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// How many of every 1000 calls are lost. Answers are lost at the same rate.
     pub lost: u32,
-    /// How many of every 1000 answers to proposals are lost, in addition to the losses that `lost` causes.
+    /// Extra drop rate for responses to proposals, in parts per thousand.
     pub lost_answers: u32,
     /// Whether the next answer to a snapshot chunk is lost.
     pub loses_chunk: bool,
@@ -196,7 +196,8 @@ pub(super) struct Seen {
 
 pub(super) struct Node {
     pub disk: MemoryDisk,
-    /// The database's write-ahead file. The fields `disk`, `records` and `journal` share their fault flags.
+    /// The simulated disk for the records that protect redb's page writes (the `*-ahead` file). It shares its fault
+    /// flags with `disk` and `journal`.
     pub records: MemoryDisk,
     pub journal: MemoryDisk,
     pub folder: PathBuf,
@@ -514,8 +515,8 @@ impl World {
         self.commit(node, &take_one()).await;
     }
 
-    /// Waits until all running nodes have the same metadata image. The number of reserved producer ids in that image
-    /// must equal `taken`.
+    /// Waits until every running node's next producer id is `taken`, and all are at the same revision. Then asserts
+    /// that their metadata is identical.
     pub async fn same(&self, taken: u64) {
         self.until("the nodes differ", |world| {
             world.running().iter().all(|node| world.seen(*node).image.producer_id_next == ProducerId(taken))

@@ -84,9 +84,9 @@ struct Loaded {
 #[derive(Clone)]
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "a build without TLS checks no certificate"))]
 enum Subject {
-    /// The host that is advertised to clients.
+    /// The host name that a listener advertises to clients, and that its certificate should cover.
     Host(String),
-    /// This node's id, for connections to other nodes.
+    /// The certificate must name this node id. Such a certificate authenticates this node to other nodes.
     Node(NodeId),
 }
 
@@ -183,8 +183,8 @@ pub(crate) struct Certificates {
 }
 
 impl Certificates {
-    /// Loads the certificates of all listeners. `protocols` is the number of custom protocols that an embedding program
-    /// serves. Their listeners use the `security.tls` certificate.
+    /// Loads the certificates of all listeners. `protocols` is the number of additional, non-Kafka listeners. Those all
+    /// use the `security.tls` certificate.
     pub fn load(config: &Config, protocols: usize) -> Result<Self, String> {
         let (shared, all) = (&config.security.tls, listeners::of_sessions(config));
         let mut sites = Vec::new();
@@ -214,7 +214,7 @@ impl Certificates {
         Ok(Self { sender, sites, interval: shared.reload_interval, handed_out: BTreeMap::new() })
     }
 
-    /// Returns a function that gives the admin port's current certificate, or `None` if the port has no certificate.
+    /// Returns a getter for the admin port's current certificate. The getter returns `None` if the port has no TLS.
     #[cfg(feature = "metrics")]
     pub fn of_admin(&self) -> impl Fn() -> Option<Arc<ListenerTls>> + use<> {
         let sites = self.sites.clone();

@@ -22,8 +22,8 @@ use crate::net::peers::Peers;
 use crate::net::{CallError, Class};
 use crate::raft::Raft;
 
-/// Timeout for resolving a seed's host name. Seeds are queried in rounds, and this timeout plus [`ASK_TIME_MAX`] must
-/// be shorter than the timeout of a round.
+/// Timeout for resolving a seed's host name. Together with [`ASK_TIME_MAX`], it must fit within one round of cluster
+/// discovery.
 const RESOLVE_TIME_MAX: Duration = Duration::from_secs(2);
 const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 /// Time limit for a request to join, which may wait for an election.

@@ -27,15 +27,16 @@ pub(crate) type NodeClient = Client<Box<dyn Transport>>;
 pub enum KafkaRoute {
     /// An open, authenticated connection.
     Stream(KafkaStream),
-    /// The node's plaintext client port. It is used if the node runs a release without internal Kafka connections.
+    /// The node's plaintext client port. This is the fallback for older software versions, which cannot serve Kafka
+    /// requests on the cluster port.
     Port(Endpoint),
     /// The node cannot be reached. The field gives the reason.
     Failed(String),
 }
 
 impl KafkaRoute {
-    /// Creates a Kafka client for `node` over this route, and blocks until the node has answered. `timeout` limits each
-    /// step.
+    /// Creates a Kafka client for `node`, connecting first if necessary. Blocks until the node has answered. `timeout`
+    /// applies separately to connecting, to each read and to each write.
     pub(crate) fn into_client(self, node: NodeId, timeout: Duration) -> Result<NodeClient, Failure> {
         let failed = |why: String| Failure::new(ExitStatus::Unreachable, format!("node {node}: {why}"));
         match self {

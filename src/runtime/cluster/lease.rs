@@ -72,7 +72,7 @@ impl Cluster {
     }
 }
 
-/// Handles the request of another node for a lease.
+/// Handles another node's request for a partition leadership lease.
 pub(super) fn on_asking(running: &mut Running, call: Incoming) -> Option<Input> {
     let asking = match decode_asking(&call.body) {
         Ok(asking) if asking.node == call.from => asking,
@@ -96,8 +96,8 @@ pub(super) fn on_asking(running: &mut Running, call: Incoming) -> Option<Input> 
     Some(Input::LeaseAsked { id, asking, standing })
 }
 
-/// Returns two durations: how long ago this leader last heard from a majority of the voters, and how long ago it last
-/// heard from the node `asking`. Returns `None` if either has not happened in this term.
+/// Returns the time since this leader last heard from a quorum, and from the node that requests a lease. Returns `None`
+/// unless the leader has heard from both in this term.
 fn standing(status: &Status, heard: &BTreeMap<NodeId, Duration>, asking: NodeId) -> Option<Standing> {
     let is_sole_voter = status.voters.iter().eq([&status.node]);
     let quorum_age = if is_sole_voter { Duration::ZERO } else { status.quorum_age? };

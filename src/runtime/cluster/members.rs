@@ -46,8 +46,8 @@ pub(super) struct Members {
     known: BTreeMap<NodeId, raft::Member>,
     /// This node's term as Raft leader, and when its leadership began. `None` if it is not the leader.
     leading: Option<(u64, Clock)>,
-    /// A counter that is incremented when this node gains or loses leadership. The result of a membership change is
-    /// ignored if the change began in an earlier generation.
+    /// Counts how often this node has gained or lost Raft leadership. Each membership change records the count when it
+    /// starts, so that a stale result can be ignored.
     generation: u64,
     is_changing: bool,
     /// The term in which this node transferred its leadership.
@@ -251,7 +251,7 @@ impl Members {
         }
     }
 
-    /// Reports to the control core the time since this leader's last contact with each member.
+    /// Builds a report of how long each member has been silent, as seen by this Raft leader.
     fn heard(&self, view: &View) -> Effect {
         let silent = view.nodes.iter().map(|(node, seen)| (*node, seen.silent)).collect();
         Effect::Input(control::Input::Heard(Heard { patience: self.patience, silent }))
@@ -319,7 +319,8 @@ impl Members {
         });
     }
 
-    /// Removes a node from the cluster metadata and, unless that is refused, from the Raft membership.
+    /// Removes a node from the cluster, in two steps. The node is first removed from the cluster metadata. If that
+    /// change succeeds, the node is also removed from the Raft membership.
     fn remove(
         &mut self,
         raft: &Raft,
@@ -471,14 +472,12 @@ impl Silences {
     }
 }
 
-/// Estimates the length of silence of a peer that has not responded in this term.
+/// Estimates how long a peer has been silent, if it has not responded in this term.
 ///
-/// - `leading` is the time since this node became the leader.
-/// - `led` is the age of the peer's last message if the peer is the previous leader. Otherwise it equals `leading`.
-/// - `patience` is the minimum election timeout.
-///
-/// The result is `leading`, plus at most `patience` of the previous leader's silence before this term. Without that
-/// cap, the previous leader would have no time to respond after a long leaderless period.
+/// - `leading`: the time since this node became the leader.
+/// - `led`: the time since the peer's last message, if the peer was the previous leader. Otherwise equal to `leading`.
+/// - `patience`: the most silence that may be counted from before this term. The cap gives the previous leader time to
+///   respond after a long leaderless period.
 fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> Duration {
     leading + led.saturating_sub(leading).min(patience)
 }

@@ -53,12 +53,13 @@ use crate::net::stats::NetStats;
 use crate::raft::{self, AdminError, Alone, Raft, RaftConfig, RaftError, RaftStats, Status};
 use crate::runtime::fronts::Fronts;
 
-/// Interval at which the members are checked and a leadership lease is requested.
+/// Interval between two runs of the periodic cluster tasks. These tasks check whether the Raft membership should
+/// change, and renew this node's partition leadership lease.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Capacity of the queue of task results. A task waits while the queue is full; only a few tasks run at a time.
+/// Capacity of the channel on which background tasks report their results. A task waits if the channel is full.
 const TOLD_MAX: usize = 256;
 
-/// The kind of the call that fetches another node's statistics for the admin page.
+/// The RPC type code for fetching another node's statistics for the admin page.
 pub(in crate::runtime) const CALL_QUERY: u16 = 0x0340;
 
 /// The settings for forming or joining a cluster.
@@ -164,10 +165,10 @@ impl Pin {
         }
     }
 
-    /// Pins the control thread to its core.
+    /// Pins the calling thread to the CPU core chosen for the control thread, if any.
     ///
     /// # Errors
-    /// When the thread cannot be pinned to the core.
+    /// Fails if the kernel rejects the CPU affinity.
     pub fn hold(&self) -> Result<(), NodeError> {
         let Some(core) = self.to else { return Ok(()) };
         let mut set = rustix::thread::CpuSet::new();
@@ -210,7 +211,7 @@ pub(in crate::runtime) enum TaskResult {
         call: CallId,
         answer: Result<JoinAnswer, String>,
     },
-    /// The result of connecting the local shard `from` to `shard` on `node`. `stream` is `None` if connecting failed.
+    /// The result of connecting a local shard to a shard on another node. `stream` is `None` if connecting failed.
     Dialed {
         from: ShardId,
         node: NodeId,
@@ -394,11 +395,12 @@ impl Cluster {
         }
     }
 
-    /// Checks the Raft membership and requests a lease renewal.
+    /// Runs two periodic duties:
+    /// - Checks for dead nodes and needed Raft membership changes.
+    /// - Requests renewal of the lease under which this node leads partitions.
     ///
-    /// Call this periodically. Also call it as soon as the metadata leader changes, for two reasons:
-    /// - The lease from the old leader must be renewed before it expires.
-    /// - The new leader may already know that the old one is dead, and can then handle the failure at once.
+    /// Also call this as soon as the metadata leader changes. The lease must be renewed before it expires, and the new
+    /// leader should notice quickly if the old leader died.
     pub fn look_and_renew(&mut self, image: &Image) -> Vec<Effect> {
         let mut effects = self.look(image);
         effects.extend(self.renew_lease().map(Effect::Input));
@@ -529,8 +531,8 @@ impl Cluster {
         Ok(vec![Effect::Input(control::Input::ClusterId(cluster.to_string().into()))])
     }
 
-    /// Proposes an entry for the metadata log. The log is always running here, because a node proposes only
-    /// once it knows a leader.
+    /// Proposes an entry for the metadata log. Panics if Raft has not started on this node. That cannot happen in
+    /// practice, because a node proposes only after it has learned of a leader.
     pub fn propose(&self, proposal: ProposalId, entry: &Entry) {
         match &self.state {
             State::Running(running) => running.raft.propose(proposal, entry),
@@ -695,7 +697,7 @@ async fn next_of<T>(from: &mut Option<mpsc::Receiver<T>>) -> T {
     std::future::pending().await
 }
 
-/// Waits for the next hint from gossip. Waits forever if there is no gossip.
+/// Waits until gossip reports a change in some node's state. Never returns if `gossip` is `None`.
 async fn heard_by(gossip: &mut Option<Gossip>) -> Hint {
     match gossip {
         Some(gossip) => gossip.next().await,

@@ -1,7 +1,6 @@
-//! Routes orders (operator requests such as reload or restart) to the process of any node in the cluster.
+//! Delivers operator requests, such as reload or restart, to this node or to another node. The code calls them orders.
 //!
-//! This code runs on the control core and does not interpret orders. The program's main thread executes them, because
-//! an order may read files and start processes.
+//! The target node's main thread executes each request, because that can involve reading files and starting processes.
 
 use std::time::Duration;
 
@@ -18,9 +17,9 @@ const ORDER_TIME_MAX: Duration = Duration::from_secs(20);
 /// An operator request, such as reload or restart. The main thread of the node's process executes it.
 #[derive(Debug)]
 pub struct Order {
-    /// The order, in the program's own format.
+    /// The encoded operator request. Only the main thread of the target process interprets these bytes.
     pub body: Bytes,
-    /// Receives the main thread's answer, or the reason why the order did not reach that thread.
+    /// The channel for the result: the main thread's answer, or the reason why the request did not reach that thread.
     pub reply: oneshot::Sender<Result<Bytes, String>>,
 }
 
@@ -29,7 +28,8 @@ impl Cluster {
         self.program = Some(program);
     }
 
-    /// Passes an order to the program that runs `node`; `None` means this node.
+    /// Sends an operator request, such as reload or restart, to the main thread of a node's process. If `node` is
+    /// `None`, the target is this node.
     pub fn order(&self, node: Option<NodeId>, order: Order) {
         let (why, order) = match (node.filter(|node| *node != self.member.node), &self.peers, &self.program) {
             (Some(node), Some(peers), _) => {

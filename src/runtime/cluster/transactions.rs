@@ -17,11 +17,12 @@ use crate::net::{Class, Incoming, Network as _};
 pub(super) const CALL_TXN: u16 = 0x0350;
 const REQUEST: Schema = Schema { name: "request about a transaction", kind: CALL_TXN, schema: 1 };
 const RESULT: Schema = Schema { name: "answer about a transaction", kind: 0x0351, schema: 1 };
-/// Timeout of a transaction call to another node. The receiving node times out slightly earlier.
+/// Timeout of an RPC that sends a transaction marker or a verification request to another node. It is slightly longer
+/// than the receiving node's own timeout for replicating a marker.
 const CALL_TIME_MAX: Duration = Duration::from_secs(6);
 
-/// Maximum number of transaction calls in flight to one node. Markers are counted separately from all other requests.
-/// The limit keeps transaction calls from crowding out Raft calls. Calls over the limit fail and are retried.
+/// Maximum number of transaction RPCs in flight to one node, so that they cannot crowd out Raft RPCs. Commit and abort
+/// markers have a separate quota of the same size. RPCs over the limit fail and are retried.
 const CALLS_MAX: usize = 256;
 
 impl Cluster {

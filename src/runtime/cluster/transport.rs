@@ -13,8 +13,8 @@ use crate::net::auth::{PeerIdentity, Secret};
 use crate::net::peers::{self, Options, Peers};
 use crate::runtime::NodeError;
 
-/// Only these calls may travel as QUIC 0-RTT data. An attacker can replay such data, so this list must never include
-/// votes, appends, leases or proposals.
+/// The RPC types that may be sent as QUIC 0-RTT data. An attacker can replay such data, so never add an RPC that
+/// changes state, such as a vote or a lease renewal.
 #[cfg(feature = "quic")]
 const EARLY_CALLS: &[u16] = &[crate::control::forming::wire::CALL_WHO];
 

@@ -80,8 +80,12 @@ pub(super) async fn change(path: &str, body: &[u8], commands: &mpsc::Sender<Comm
     }
 }
 
-/// Reads the body of a mutating request, with a size limit and a timeout. Browsers are always refused. A client on
-/// another host is refused unless it is a superuser. The returned body is zeroed on drop.
+/// Authorizes an admin request that changes state, and reads its body with a size limit and a timeout.
+///
+/// - A client on another host must be logged in as a superuser.
+/// - The request must be JSON without an `Origin` header. This keeps web pages from making changes through a browser.
+///
+/// The returned body is zeroed on drop, in case it contains secrets.
 pub(super) async fn body_within<B>(
     request: Request<B>,
     client: SocketAddr,

@@ -27,9 +27,10 @@ use crate::metadata::image::Image;
 const HANDSHAKE_RECORD: u8 = 22;
 /// A wrong password is refused after this delay, which slows guessing down.
 const REFUSAL_DELAY: Duration = Duration::from_millis(250);
-/// The paths, besides the health checks, that anyone may read without a login. The list applies in two cases:
-/// - `admin.access` is `auto`, and the port has neither TLS nor a login. All other paths are for local clients only.
-/// - The port listens on loopback and requires a login by default (see `Guard::is_loopback_login`).
+/// The admin paths, besides the health checks, that need no login. The list applies in two cases, both with
+/// `admin.access: auto`:
+/// - The port is open to other hosts and has no login. Only local clients may use the other paths.
+/// - The port listens on loopback and requires a login for the other paths (see `Guard::is_loopback_login`).
 const PUBLIC: [&str; 3] = ["/metrics", "/cluster", "/members"];
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -42,8 +43,10 @@ pub(super) struct Superuser;
 
 pub(in crate::runtime) struct Guard {
     access: AdminAccess,
-    /// Whether the port requires a login even though it listens on loopback. With `admin.access` left at `auto`, it
-    /// does so if the node has ACLs, or has both SASL and a superuser. Such a port accepts passwords without TLS.
+    /// Whether the port requires a login although it listens only on loopback. Passwords are then accepted without TLS.
+    ///
+    /// With `admin.access: auto`, a loopback port requires a login if ACLs are on, or if there are both a SASL listener
+    /// and a superuser.
     is_loopback_login: bool,
     clients: ClientSecurity,
     metrics_user: Option<String>,

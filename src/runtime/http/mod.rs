@@ -40,10 +40,11 @@ use operations::Operation;
 
 /// Maximum number of open connections. Further connections wait to be accepted.
 const CONNECTIONS_MAX: usize = 32;
-/// At the connection limit, a connection that has been idle for this long is closed, so that health probes get through.
+/// Idle timeout of a connection while the server is at its connection limit. Closing idle connections lets health
+/// probes get through.
 const CROWDED_IDLE_MAX: Duration = Duration::from_secs(1);
-/// If a connection's last response body was larger than this many bytes, the connection does not count as idle. A slow
-/// client may still be reading that response.
+/// Largest response body, in bytes, after which a connection counts as idle. A client may still be downloading a larger
+/// body, so its connection is not closed to make room for others.
 const SENT_AT_ONCE_BYTES: u64 = 64 * 1024;
 /// Maximum size of a request's line and headers, in bytes.
 const HEADER_BYTES_MAX: usize = 16 * 1024;
@@ -107,8 +108,8 @@ pub(super) async fn serve(
 
 /// Answers the requests of one connection.
 ///
-/// The counter `steps` tells `crowded_out` whether the connection is busy (odd) or idle (even). It is odd from the
-/// start of a request until the response is ready, and stays odd if the response body exceeds `SENT_AT_ONCE_BYTES`.
+/// `steps` lets the server find idle connections. The counter is odd while the connection is busy, and grows with each
+/// request. A large response leaves the counter odd, because the client may still be downloading.
 async fn converse(
     socket: TcpStream,
     client: SocketAddr,

@@ -112,8 +112,8 @@ pub(super) fn check_host(known: &[String], headers: &HeaderMap) -> Result<(), Re
     Err((StatusCode::FORBIDDEN, why))
 }
 
-/// Checks that this client may read record contents. The `admin.messages` setting can allow only local clients, or
-/// none. A request with a proxy header, such as `X-Forwarded-For`, does not count as local.
+/// Checks that the `admin.messages` setting lets this client read record contents. A request with a proxy header, such
+/// as `X-Forwarded-For`, counts as remote.
 fn check_reader(allowed: AdminMessages, headers: &HeaderMap, client: IpAddr) -> Result<(), Refusal> {
     let (host, is_loopback) = (host_of(headers), |ip: IpAddr| ip.to_canonical().is_loopback());
     let is_forwarded =

@@ -28,7 +28,8 @@ use crate::client::Access;
 use crate::config::OAuth;
 use crate::metadata::security::login::Verdict;
 
-/// Minimum time between two loads, so that forged tokens cannot flood the issuer.
+/// Minimum time between two loads of the issuer's key set (JWKS). A token with an unknown key triggers a load. Without
+/// this limit, forged tokens could flood the issuer with requests.
 const LOAD_GAP: Duration = Duration::from_secs(1);
 /// Maximum size of a key set, in bytes.
 const JWKS_BYTES_MAX: usize = 1 << 20;

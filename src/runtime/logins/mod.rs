@@ -37,9 +37,10 @@ use crate::metadata::security::users::{ITERATIONS, Scram, User};
 
 /// Maximum number of login checks in progress. Further clients are disconnected and have to retry.
 const CHECKS_MAX: usize = 1024;
-/// Minimum time between two read barriers. A barrier commits a no-op metadata entry to bring this node's list of users
-/// up to date. A login with a wrong password waits for a barrier, in case the password has just changed. This interval
-/// therefore also slows down a client that keeps retrying.
+/// Minimum interval between two checks that this node has the latest credentials. Each check commits a no-op metadata
+/// entry as a read barrier.
+///
+/// A wrong password is rejected only after such a check, so this interval also slows down repeated attempts.
 const CATCH_UP_GAP: Duration = Duration::from_millis(250);
 /// Delay before retrying the proposal that creates the initial user.
 const FIRST_USER_RETRY: Duration = Duration::from_millis(100);
@@ -57,10 +58,11 @@ pub(super) struct LoginSetup {
 }
 
 impl LoginSetup {
-    /// Reads the initial user's file and the OAuth key file, if configured.
+    /// Reads the OAuth key file and `security.first_user_file`, if configured. The latter names the user to create in a
+    /// new cluster.
     ///
-    /// The node later proposes to create the initial user. It does so at every start, because its stored metadata may
-    /// be stale. The proposal has no effect unless the cluster still needs an initial user.
+    /// The node proposes that user after every start, because its own metadata may be stale. The proposal does nothing
+    /// once the cluster has such a user.
     pub fn read(config: &Config, commands: mpsc::WeakSender<Command>) -> Result<Self, String> {
         let clients = &config.security.clients;
         let file = clients.first_user_file.as_deref();
@@ -141,7 +143,7 @@ impl Logins {
     }
 }
 
-/// Runs jobs outside the control core, one at a time and in order.
+/// Runs password and token checks on a blocking thread, one at a time and in order.
 #[derive(Default)]
 struct Helper(Mutex<()>);
 
@@ -194,7 +196,7 @@ impl Checker {
         Ok(Verdict::Accepted { user, valid_for: None })
     }
 
-    /// Waits until this node's shards have applied every metadata change that any node has acknowledged.
+    /// Waits until this node's shards have applied every metadata change that any node acknowledged before this call.
     async fn catch_up(&self) -> Result<(), String> {
         if self.lacks_first_user.get() {
             return Err("the first user is not created yet".to_owned());

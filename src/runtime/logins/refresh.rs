@@ -16,7 +16,8 @@ pub(super) struct Refresh {
     /// Minimum time between the beginnings of two updates.
     gap: Duration,
     waiters: Semaphore,
-    /// The start time and the result of the last update that `run` performed.
+    /// The start time and the result of the most recent refresh. The lock is held during a refresh, so refreshes run
+    /// one at a time.
     last: Mutex<Option<(Instant, Result<(), String>)>>,
 }
 
@@ -25,9 +26,11 @@ impl Refresh {
         Self { gap, waiters: Semaphore::new(WAITERS_MAX), last: Mutex::default() }
     }
 
-    /// Waits for its turn, runs `update` and returns the result. If another caller starts an update during the wait,
-    /// this call skips `update` and shares that caller's result. The result never comes from an update that began
-    /// before this call.
+    /// Waits for a new refresh and returns its result. A refresh that is already running does not count, because its
+    /// data may be stale.
+    ///
+    /// Concurrent callers share one refresh, so only one of them runs its `update`. Refreshes start at least `self.gap`
+    /// apart.
     pub async fn run(&self, update: impl Future<Output = Result<(), String>>) -> Result<(), String> {
         let _place =
             self.waiters.try_acquire().map_err(|_| format!("{WAITERS_MAX} logins wait for it already"))?;

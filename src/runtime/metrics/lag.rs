@@ -1,8 +1,8 @@
-//! The lag of consumer groups by topic: high watermarks minus committed offsets.
+//! Computes the consumer lag metrics: high watermarks minus committed offsets, by group and topic.
 //!
-//! A group's coordinator knows the committed offsets. It reads each high watermark from a local in-sync replica, or
-//! else sends ListOffsets to the partition's leader. The number of series and requests is bounded, because a `Snapshot`
-//! holds only a limited number of committed offsets.
+//! A group's coordinator knows the committed offsets. The coordinator reads each high watermark from a local in-sync
+//! replica, or else sends ListOffsets to the partition's leader. Each scrape covers a limited number of committed
+//! offsets. This limit bounds the number of time series and of ListOffsets requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::kafka::messages::offsets::{
 use crate::metadata::image::Image;
 use crate::runtime::{Command, ask};
 
-/// How long a scrape waits for the leaders of partitions.
+/// How long a metrics scrape waits for partition leaders to report their high watermarks.
 const TIMEOUT: Duration = Duration::from_secs(1);
 const LIST_OFFSETS_VERSION: i16 = 1;
 /// The ListOffsets timestamp that requests the high watermark.

@@ -336,8 +336,10 @@ const PARTITION: [Family<PartitionStats>; 3] = [
     gauge("partition_log_end_offset", "The offset of the next record.", |p| p.log_end.0),
 ];
 
-/// Renders all metric families without contacting other nodes. A consumer group's lag on a topic is therefore reported
-/// only if this node has in-sync replicas of all the topic's partitions for which the group has committed offsets.
+/// Renders all metric families without contacting other nodes.
+///
+/// Consumer lag needs high watermarks, which this function reads only from local in-sync replicas. A group's lag on a
+/// topic is omitted if any required high watermark is unavailable locally.
 pub(crate) fn render_now(snapshot: &Snapshot) -> String {
     render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &lag::local(snapshot))
 }

@@ -1,4 +1,5 @@
-//! Answers the admin page's queries about this node. A query may come from a page that another node serves.
+//! Supplies this node's data to the admin web page. Other nodes also query this data, to show it on their own admin
+//! pages.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,7 +24,7 @@ const QUERIES_MAX: usize = 64;
 /// Limit on the number of committed offsets in one answer. Once it is reached, further groups are listed without
 /// offsets.
 const OFFSETS_MAX: usize = 20_000;
-/// Maximum number of a topic's messages (records) in one answer.
+/// Maximum number of records returned when the admin page asks for a topic's messages.
 const MESSAGES_MAX: u64 = 50;
 /// Maximum number of partitions to read when a query asks for the messages of a whole topic.
 const EXCERPTS_MAX: usize = 8;
@@ -42,7 +43,8 @@ pub struct Local {
 }
 
 impl Local {
-    /// Creates the handler of this node's queries. `cores` and `gates` have one entry for each shard.
+    /// Creates the handler for queries about this node. For each shard, `cores` holds its CPU core and `gates` holds a
+    /// handle to reach it.
     pub fn new(
         config: &Config,
         cores: &[Option<CoreId>],
@@ -72,7 +74,8 @@ impl Local {
         ask(&self.commands.upgrade()?, command).await
     }
 
-    /// Returns the encoded answer, or the reason for a refusal.
+    /// Answers a query from the admin page with this node's data, serialized for the wire. Returns an error message if
+    /// the node cannot answer, for example because too many queries are in progress.
     pub async fn answer(self: Arc<Self>, query: Query) -> Result<Vec<u8>, String> {
         let _permit = self.queries.try_acquire().map_err(|_| "too many queries at once")?;
         let sample = self.sampler.lock().await.sample().await;

@@ -14,7 +14,7 @@ use super::off_core;
 use super::query::{Excerpt, Message, Position, Preview};
 
 const READ_BYTES_MAX: u32 = 256 << 10;
-/// Maximum number of log reads for one `Excerpt`.
+/// Maximum number of log reads to fetch the records that the admin page shows for one partition.
 const READS_MAX: usize = 8;
 /// Maximum size of a batch after decompression.
 const UNPACKED_BYTES_MAX: usize = 32 << 20;
@@ -112,8 +112,10 @@ impl Reader<'_> {
     }
 }
 
-/// Decodes `batches`, and appends the records at offsets `excerpt.next..end` to `excerpt` until it holds `count`
-/// records. After an error, `excerpt.next` points past the unreadable batch, so that the viewer can continue there.
+/// Decodes `batches` and adds their records to `excerpt`, starting at offset `excerpt.next`. Stops at offset `end`, or
+/// when the excerpt holds `count` records.
+///
+/// If a batch's records are unreadable, `excerpt.next` moves past the batch, so that the user can skip it.
 fn decode(batches: &[Bytes], end: u64, count: u64, excerpt: &mut Excerpt) -> Result<(), String> {
     let mut unpacked = Vec::new();
     for bytes in batches {

@@ -39,7 +39,7 @@ use crate::metadata::topic_config::TopicDefaults;
 use crate::net::body::{open, seal};
 use crate::net::{CallError, Class, Incoming, Network as _};
 
-/// How long the overview waits for a node. It is short, so that the page soon names a node that has stopped answering.
+/// How long the admin page's overview waits for a node's answer. A short wait quickly reveals unresponsive nodes.
 const OVERVIEW_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long the admin page waits for a node's answer in every view except the overview.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(3);

@@ -128,19 +128,18 @@ impl TopicFigures {
 pub struct GroupFigures {
     pub name: String,
     pub state: String,
-    /// The group's committed offsets. `None` if they cannot be read now, or if earlier groups in the same answer have
-    /// used up the limit on offsets.
+    /// The group's committed offsets. `None` if they are unavailable, or omitted to keep the list of groups small.
     pub offsets: Option<Vec<(PartitionId, u64)>>,
 }
 
 /// Which records of a partition to read.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Position {
-    /// The last records before this offset, or before the high watermark if that is lower.
+    /// Reads backward from this offset, or from the high watermark if that is lower.
     Before(u64),
-    /// The first records from this offset, or from the log start if that is higher.
+    /// Reads forward from this offset, or from the log start offset if that is higher.
     From(u64),
-    /// The first records at or after this timestamp, in ms since the Unix epoch.
+    /// Reads forward from the first record at or after this timestamp, in ms since the Unix epoch.
     Time(i64),
 }
 

@@ -1,6 +1,6 @@
 //! Observes this node's shards on demand, and turns their counters into rates.
 //!
-//! All viewers share one sample, so more viewers cause no extra work for the shards.
+//! All users of the admin page share one sample, so more users cause no extra work for the shards.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -51,7 +51,9 @@ struct Watched {
 }
 
 impl Sampler {
-    /// Creates a sampler from each shard's `Gate` and the CPU to which the shard is pinned.
+    /// Creates a sampler. `shards` yields one pair per shard:
+    /// - the handle through which other threads reach the shard
+    /// - the CPU to which the shard is pinned, if any
     pub fn new(shards: impl Iterator<Item = (Gate, Option<u16>)>) -> Self {
         let watched = |(gate, cpu)| Watched { gate, cpu, pending: None, history: VecDeque::new() };
         Self { shards: shards.map(watched).collect(), latest: None }
@@ -79,7 +81,8 @@ impl Sampler {
 }
 
 impl Watched {
-    /// Returns the `(earlier, new)` observations from which rates are computed, or `None` if the shard does not answer.
+    /// Samples the shard's counters. Returns an earlier sample and the new sample, for computing rates. Returns `None`
+    /// if the shard does not answer.
     async fn span(&mut self) -> Option<(Arc<Observation>, Arc<Observation>)> {
         self.observe().await?;
         if self.history.len() == 1 {

@@ -77,7 +77,8 @@ pub enum StartError {
     Socket(#[from] io::Error),
 }
 
-/// One member of a cluster. It receives and sends only while [`Swim::next`] is awaited.
+/// Runs the SWIM gossip protocol for the local cluster member. Gossip datagrams are sent and received only while
+/// [`Swim::next`] is awaited.
 pub struct Swim {
     membership: Membership,
     socket: Socket,

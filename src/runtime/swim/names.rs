@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 use crate::config::HostPort;
 
-/// The pause between lookups if the last lookup resolved every name. After failures it grows, up to [`PAUSE_MAX`].
+/// Base delay between DNS lookups. Each consecutive failure doubles the delay, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of addresses that are used for one name.
@@ -27,7 +27,8 @@ pub(in crate::runtime) struct Names {
     failures: u32,
     /// The next lookup does not begin before this time.
     not_before: Option<Clock>,
-    /// Whether addresses were requested and have not been returned yet.
+    /// Whether a DNS resolution of `names` has been requested, and the caller has yet to receive the resulting
+    /// addresses.
     is_asked: bool,
     rng: Xoshiro256PlusPlus,
 }

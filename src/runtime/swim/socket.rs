@@ -20,7 +20,8 @@ const RECEIVE_BYTES: usize = 1 << 20;
 /// A bound socket, which gossip may share with QUIC.
 pub(in crate::runtime) struct Port {
     pub udp: UdpSocket,
-    /// This is `Some` if QUIC shares the socket. Gossip then receives its datagrams from here, not from `udp`.
+    /// The socket wrapper that gossip shares with QUIC, or `None` if gossip has the port to itself. If the port is
+    /// shared, gossip must receive datagrams through this wrapper instead of `udp`.
     #[cfg(feature = "quic")]
     shared: Option<Arc<SharedSocket>>,
 }

@@ -174,9 +174,10 @@ struct Tap {
 }
 
 impl Tap {
-    /// Forwards all waiting datagrams, and copies them to `record`. `by` maps each member's real address to the socket
-    /// of its proxy. A datagram from a member is forwarded through that socket, so it appears to come from the address
-    /// that the member advertises.
+    /// Forwards the datagrams waiting at this proxy, and copies them to `record`.
+    ///
+    /// Members know each other only by their proxy addresses. So a datagram from member A is forwarded through A's
+    /// proxy socket. `by` maps each member's real address to its proxy socket.
     fn carry(&self, by: &[(SocketAddr, &UdpSocket)], record: &mut Vec<(SocketAddr, Vec<u8>)>) {
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         while let Ok((len, from)) = self.socket.recv_from(&mut buffer) {

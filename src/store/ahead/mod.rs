@@ -1,18 +1,17 @@
-//! Pairs a database file with a small write-ahead file, so that a flush costs a single write. A flush appends all
-//! changes to the write-ahead file as one record, instead of syncing pages scattered across the database file.
+//! Adds a small write-ahead file to a database file, so that a flush is one sequential append and one fsync.
 //!
-//! This code runs on the database's thread. Changed pages are also written to the database file, but without a flush.
-//! When the write-ahead file is full, the database file is flushed once, and writing restarts at the beginning of the
-//! write-ahead file. Each such pass is called a round. Opening the database replays the last round into the database
-//! file, which restores everything that was flushed. Unflushed writes may or may not survive a crash. The two files
-//! must be kept together.
+//! This code runs on the database's thread. Changed pages go to the database file without an fsync. A flush appends
+//! the same changes to the write-ahead file as one record, and fsyncs only that file.
 //!
-//! After each record is flushed, an empty record is appended without a flush; the next record overwrites it. The empty
-//! record shows that the flush completed, which lets recovery classify an unreadable record:
+//! When the write-ahead file is full, the database file is fsynced and the write-ahead file wraps around. Each pass
+//! over the write-ahead file is called a round. Opening the database replays the last round, so the two files must be
+//! kept together. Unflushed writes may or may not survive a crash.
 //!
-//! - If a later record of the same round follows, the unreadable record had been flushed. The file is damaged, and
-//!   opening fails.
-//! - If no such record follows, the unreadable record is a write that was torn by a power failure.
+//! Every fsynced record gets a successor at once: an empty placeholder, which is not fsynced. The next flush
+//! overwrites the placeholder. Recovery can thus classify an unreadable record:
+//!
+//! - With a successor in the same round, the record was damaged after its fsync. Opening fails.
+//! - Without a successor, the record is a write that was torn by a power failure.
 //!
 //! Records use the framing of [`super::record`]. A record's body is a sequence of two kinds of entries:
 //!
@@ -85,7 +84,7 @@ struct State {
     /// The record being built. It begins with room for the header.
     record: Vec<u8>,
     round: u64,
-    /// The next record's sequence number within the current pass through the write-ahead file.
+    /// The next record's sequence number. Resets to 0 when the write-ahead file wraps around.
     number: u64,
     /// Offset of the next record in the write-ahead file.
     at: u64,
@@ -117,7 +116,8 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 }
 
 impl<B: StorageBackend> Ahead<B> {
-    /// Opens both files and replays the write-ahead records into the database file.
+    /// Opens the database file `main` with its write-ahead file `records`. Replays the write-ahead records into the
+    /// database file.
     fn open(main: B, records: B, round_bytes: u64) -> io::Result<Self> {
         let round_bytes = round_bytes.next_multiple_of(BLOCK as u64);
         let mut bytes = vec![0; usize::try_from(records.len()?.min(round_bytes)).expect("a round fits")];
@@ -184,11 +184,15 @@ impl<B: StorageBackend> Ahead<B> {
     }
 }
 
-/// Replays the last round (pass through the write-ahead file) into the database file.
+/// Replays the write-ahead file, given as `bytes`, into the database file. Only the records since the last wraparound
+/// are replayed.
 ///
 /// # Errors
-/// When a flushed record is unreadable. The file's first record always counts as flushed, because a power failure
-/// cannot tear it: each round starts by overwriting it with an empty record, and so small a write is atomic.
+/// Fails if the write-ahead file is damaged, not merely torn by a power failure. The signs of damage are:
+///
+/// - An unreadable record is followed by a newer record.
+/// - The first record is unreadable, but another record is readable. The first record is only a header, which is too
+///   small to tear.
 fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     let (mut at, mut next) = (0, None);
     while let Some(Record { round, number, body: mut parts }) = RECORDS.read(bytes, at) {

@@ -11,8 +11,8 @@ use crate::store::crash_disk::CrashDisk;
 use crate::store::folder::Directory;
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("t");
-/// Size of the write-ahead file in bytes. It is small on purpose, so that the file can fill up after a few commits. A
-/// database's first commit does not fit in it at all.
+/// Size of the write-ahead file in these tests, in bytes. The size is small, so that the tests cover both wraparound
+/// and a commit that does not fit at all.
 const SMALL_ROUND: u64 = 256 * 1024;
 
 #[derive(Clone)]

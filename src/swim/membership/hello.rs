@@ -1,8 +1,10 @@
-//! Runs the challenge-response handshake, and sends join requests to the seeds. A newly started peer process echoes a
-//! challenge to prove that its datagrams are not replays. The code calls each run of a process a "boot".
+//! Runs the challenge-response handshake, and sends join requests to the seeds.
 //!
-//! This module runs on the control core and is pure. Like a SYN cookie, a challenge is computed from the sender's
-//! identity, a local secret and the time. So no state is kept for senders that never answer.
+//! A newly started peer must echo a challenge to prove that its datagrams are not replays. Like a SYN cookie, a
+//! challenge is computed from the peer's identity, a local secret and the time. So no state is kept for peers that
+//! never answer.
+//!
+//! In the code, `boot` is an id that a process generates at each start. This module does no I/O.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -23,7 +25,8 @@ use crate::{GREETED_MAX, SEEDS_MAX};
 
 /// How often handshake challenges change. A challenge is valid for the period in which it was issued, plus one more.
 const CHALLENGE_PERIOD: Duration = Duration::from_secs(10);
-/// Maximum number of peer processes that can pass a challenge within two challenge periods. Others must retry later.
+/// Maximum number of recent handshakes remembered for replay detection, one per peer process. At the limit, new
+/// handshakes fail until old entries expire.
 const PROVEN_MAX: usize = 8192;
 
 #[derive(Debug)]
@@ -33,14 +36,15 @@ pub(crate) struct Hello {
     /// Nonces of the pending join requests, oldest first.
     asked: Vec<u128>,
     due: Option<Instant>,
-    /// The sequence number of the last datagram sent to any peer process that has no session yet. A new session
-    /// continues the numbering from this value, so that its peer never sees a number twice.
+    /// The last sequence number sent to any unknown peer. Per-peer counters start here, so no peer sees a number twice.
     number: u64,
     nonces: u64,
     greeted: Vec<Greeted>,
     greetings: u64,
-    /// The last accepted challenge response of each peer process. The key is `(member id, boot id)`, and the value is
-    /// `(challenge period, sequence number)`. To rule out replays, a new response must have a higher sequence number.
+    /// The last accepted handshake response of each peer process, kept to detect replays.
+    ///
+    /// Maps `(member id, boot id)` to `(challenge period, sequence number)`. A new response must have a higher sequence
+    /// number.
     proven: Map<(Id, u64), (u64, u64)>,
 }
 
@@ -51,8 +55,7 @@ struct Greeted {
     boot: u64,
     addr: SocketAddr,
     session: Session,
-    /// A serial number, assigned when the peer passed its challenge. When `Hello::greeted` is full, the peer with the
-    /// lowest number is evicted.
+    /// The order in which this peer completed its handshake. The peer with the lowest value is evicted first.
     greeting: u64,
 }
 
@@ -97,8 +100,8 @@ impl Hello {
         (peer.id, peer.boot, peer.addr, &mut peer.session)
     }
 
-    /// Removes a peer from `greeted` once it has become a member, and returns its session. Returns `None` if
-    /// `(id, boot)` is not in that list.
+    /// Removes a peer from the list of non-members that completed the handshake, and returns the peer's session. Call
+    /// this when the peer becomes a member. Returns `None` if the peer is not in the list.
     pub(crate) fn adopt(&mut self, id: Id, boot: u64) -> Option<Session> {
         self.greeted(id, boot).map(|at| self.greeted.swap_remove(at).session)
     }
@@ -127,7 +130,8 @@ impl Hello {
         self.greeted.len() - 1
     }
 
-    /// Whether a challenge response proves that its sender is live: it must echo a valid challenge and not be a replay.
+    /// Validates and records a handshake response. The response must echo an unexpired challenge from this member, and
+    /// must not be a replay.
     fn accept_echo(&mut self, now: Instant, opened: &Opened<'_>, addr: SocketAddr, challenge: u128) -> bool {
         let period = period(now);
         let mut good = [period, period.saturating_sub(1)].into_iter();
@@ -246,8 +250,10 @@ impl Membership {
         Ok(())
     }
 
-    /// Handles an authentic datagram from an unknown peer process. The content is ignored until the sender has proven
-    /// that the datagram is not a replay.
+    /// Handles an authentic datagram from a process that has not completed the handshake.
+    ///
+    /// Only handshake messages are processed. Any other message could be a replay, so it is dropped and its sender is
+    /// challenged.
     pub(crate) fn on_stranger(
         &mut self,
         now: Instant,
@@ -314,7 +320,8 @@ impl Membership {
         self.seal_and_push(To::One { id, boot, number }, from);
     }
 
-    /// Echoes a challenge, which proves that this process is live. The datagram also carries this member's record.
+    /// Answers a peer's handshake challenge by echoing it, which proves that this member's datagrams are not replays.
+    /// The answer includes this member's name, address, incarnation and metadata.
     pub(crate) fn send_echo(&mut self, peer: Peer, challenge: u128) {
         if self.leaving {
             return;
@@ -325,8 +332,10 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Sends the local member's record to a peer that has passed the handshake. If the peer has restarted and the
-    /// member table still holds the record of its earlier run, sends that record too.
+    /// Completes a peer's handshake by sending it this member's record (name, address, incarnation and metadata).
+    ///
+    /// If the peer has restarted, also sends the peer's own previous record. The peer can then pick a higher
+    /// incarnation.
     pub(crate) fn welcome(&mut self, peer: Peer) {
         auth::begin(&mut self.packet);
         Message::Records.write(&mut self.packet);
@@ -342,8 +351,10 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Looks up a datagram's sender again, after the datagram's membership updates have been applied. The updates may
-    /// have added the sender to the member table, or recorded a restart of the sender.
+    /// Looks up a datagram's sender again after the datagram's updates were applied. Returns `None` if the sender is no
+    /// longer known.
+    ///
+    /// The updates can invalidate the index in `peer`, for example by moving the sender into the member table.
     pub(crate) fn settled(&self, peer: Peer, id: Id, boot: u64) -> Option<Peer> {
         match peer {
             Peer::Member(slot) => self.members.same(slot, id).then_some(peer),

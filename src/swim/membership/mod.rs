@@ -84,8 +84,7 @@ pub struct Membership {
     pub(crate) picked: Vec<Slot>,
 }
 
-/// The sender or receiver of a datagram. It is either a member, or a process that has passed the challenge-response
-/// handshake but is not a member yet.
+/// A handle to a remote process: either a member, or a non-member that has completed the join handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Peer {
     Member(Slot),
@@ -206,7 +205,7 @@ impl Membership {
         &mut self.keys
     }
 
-    /// Returns `(key id, authentic datagrams received)` for each key. The key in use comes first.
+    /// Returns each key's id and the number of received datagrams that the key authenticated. The key in use is first.
     pub fn keys(&self) -> impl Iterator<Item = (u8, u64)> + '_ {
         self.keys.received()
     }
@@ -385,7 +384,7 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Seals the datagram in `packet`, and sends it to the peer.
+    /// Adds the header and authentication tag to the datagram in `self.packet`, and queues the datagram for `peer`.
     pub(crate) fn send_packet(&mut self, peer: Peer) {
         let (id, boot, addr, session) = match peer {
             Peer::Member(slot) => {

@@ -1,7 +1,7 @@
-//! Probes one member in each interval: directly first, and then
-//! through other members. Also probes members on behalf of others.
+//! SWIM's probe logic. In each interval one member is probed: first directly, then through other members. Also handles
+//! other members' requests for indirect probes.
 //!
-//! This module runs on the control core and is pure.
+//! This module does no I/O: it only queues datagrams for the caller to send.
 
 use std::time::Duration;
 
@@ -31,8 +31,7 @@ pub(crate) struct Probes {
     next_at: Option<Instant>,
     nonce: u32,
     relays: Vec<Relay>,
-    /// When to check whether a relayed probe has expired or needs a nack. This may be before the earliest such
-    /// deadline, but never after it.
+    /// The next wake-up time for probes run on behalf of other members. It may be early, but is never late.
     relays_due: Option<Instant>,
 }
 
@@ -167,9 +166,13 @@ impl Membership {
         ends_at
     }
 
-    /// Returns the next target of a regular probe. With the `second_opinion` extension, a suspect is skipped if this
-    /// member has already raised or confirmed the suspicion, or if the suspicion timeout is at its minimum. Another
-    /// failed probe would not shorten that timeout. A skipped suspect is sent a notice of the suspicion instead.
+    /// Returns the member to probe in the next ping interval.
+    ///
+    /// The `second_opinion` option skips a suspect if a failed probe could not shorten the suspicion timeout:
+    /// - this member has already raised or confirmed the suspicion, or
+    /// - the timeout is already at its minimum.
+    ///
+    /// A skipped suspect is sent a gossip message about the suspicion instead of a ping.
     fn next_in_turn(&mut self) -> Option<Slot> {
         let limits = self.limits();
         for _ in 0..PASSED_OVER_MAX.min(self.members.others().len()) {
@@ -185,8 +188,8 @@ impl Membership {
         self.members.next_target(&mut self.rng)
     }
 
-    /// Decides at random whether to probe a new suspect immediately. The probability is set so that, across the
-    /// cluster, [`SECOND_OPINIONS`] members do so on average.
+    /// Decides at random whether to probe a new suspect immediately. On average, each suspect gets [`SECOND_OPINIONS`]
+    /// such probes from the whole cluster.
     pub(crate) fn consider_second_opinion(&mut self, now: Instant, slot: Slot) {
         let probes = &self.probes.under_way;
         if self.config.extensions.second_opinion
@@ -239,8 +242,12 @@ impl Membership {
         self.suspect(now, probe.slot, Some(self.id));
     }
 
-    /// Returns the penalty that a failed probe adds to the local health score: 1, plus 1 for each relay that sent no
-    /// nack. The penalty can be lower if the `fair_health` option is on.
+    /// Returns how much a failed probe adds to Lifeguard's local health multiplier, which slows this member's probes.
+    ///
+    /// Indirect probers should answer with a nack, so missing nacks suggest a local fault. The penalty is 1, plus 1 per
+    /// missing nack. With the `fair_health` option, the first matching rule applies:
+    /// - If most nacks arrived, the penalty is 0.
+    /// - If other members also suspect the target, only the missing nacks count.
     fn blame(&self, probe: &Probe) -> u32 {
         let suspicion = self.members.get(probe.slot).suspicion.as_ref();
         let shared = suspicion.is_some_and(|suspicion| suspicion.is_shared(self.id));

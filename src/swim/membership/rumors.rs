@@ -1,12 +1,12 @@
 //! Applies membership updates ("news") from other members, and gossips them on.
 //!
-//! This module runs on the control core and is pure. An accusation is a claim that a member is suspect, dead or has
-//! left. It names an incarnation of that member. The local member compares this with the incarnation that it knows:
+//! This module does no I/O. An accusation claims that some member A is suspected, has died or has left. The receiver
+//! compares the accusation's incarnation with A's known incarnation:
 //!
-//! - Same incarnation: the accusation is applied.
-//! - Older incarnation: the local member gossips the accused member's current state.
-//! - Newer incarnation: the local member only asks the sender for the accused member's record. Applying the accusation
-//!   would be unsafe: a forged, very high incarnation could override all future updates from that member.
+//! - Same: the receiver applies the accusation.
+//! - Older: the receiver gossips A's current state.
+//! - Newer: the receiver only asks the sender for A's full record. Otherwise a forged, very high incarnation could
+//!   override all of A's future updates.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ impl Allowance {
 /// State that is tracked while the updates of one datagram are applied:
 /// - `new_members`: how many new members the updates announced.
 /// - `accused`: whether an update claimed that the local member is not alive.
-/// - `pulled`: whether the sender has already been asked for a member's record.
+/// - `pulled`: whether an update has triggered a request for missing member details. Only one update may do so.
 #[derive(Default)]
 struct Effects {
     new_members: usize,
@@ -180,8 +180,10 @@ impl Membership {
         }
     }
 
-    /// Queues an update about a member for gossip. `merge` is true if the update came from anti-entropy. Such an update
-    /// normally needs no gossip. But if an older update about the member is still queued, the new one replaces it.
+    /// Queues an update about a member for gossip.
+    ///
+    /// `merge` marks an update from anti-entropy, which needs no gossip. Such an update only replaces outdated news
+    /// that is already queued.
     fn pass_on(&mut self, now: Instant, slot: Slot, merge: bool) {
         if merge {
             // Older news of the member may be queued, and has to be replaced.
@@ -202,7 +204,10 @@ impl Membership {
         self.members.get_mut(slot).session = proven.unwrap_or_else(|| self.hello.new_session(doubted));
     }
 
-    /// Updates a known member from a record with a higher incarnation.
+    /// Overwrites a known member's table entry with newer state received from a peer.
+    ///
+    /// - `record` is the received state. Its incarnation is higher than the one in the table.
+    /// - `merge` is true if the state came from anti-entropy rather than gossip.
     fn renew(&mut self, now: Instant, slot: Slot, record: &Record<'_>, merge: bool) {
         let member = self.members.get(slot);
         let (was, other_life) = (member.status, member.boot != record.boot);
@@ -414,8 +419,9 @@ impl Membership {
         }
     }
 
-    /// Notifies a member that it was declared dead, so that it can refute the claim if it is alive. Unless `again` is
-    /// set, sends at most one notice per `ping_interval`.
+    /// Notifies a member that it was declared dead, so that it can refute the claim.
+    ///
+    /// Each member gets at most one notice per `ping_interval`. Set `again` to bypass this limit.
     pub(crate) fn tell_dead(&mut self, now: Instant, slot: Slot, again: bool) {
         let member = self.members.get(slot);
         if !again && member.told.is_some_and(|told| now.since(told) < self.config.ping_interval) {

@@ -13,14 +13,14 @@ use highwater_shards::time::Instant;
 
 use super::Membership;
 
-/// Number of ping intervals without any datagram after which this member assumes a local fault.
+/// Number of ping intervals without incoming datagrams after which the suspicion timers pause.
 const USUAL_INTERVALS: u32 = 2;
 
 #[derive(Debug)]
 pub(crate) struct Silence {
     /// When the last datagram from any other member arrived.
     heard: Instant,
-    /// The suspicion deadlines have already been extended for any silence before this time.
+    /// The end of the silent period that has already been added to the suspicion deadlines.
     waited: Instant,
 }
 
@@ -33,15 +33,16 @@ impl Silence {
         self.heard = now;
     }
 
-    /// Shifts `heard` and `waited` by the length of a process stall, so that the stall does not
-    /// count as network silence.
+    /// Excludes a process stall of length `by` from the measured time without incoming datagrams.
     pub(crate) fn postpone(&mut self, by: Duration) {
         self.heard = self.heard + by;
         self.waited = self.waited + by;
     }
 
-    /// Returns how much silence has built up since the last call. The caller extends the suspicion deadlines by this
-    /// amount. Counting starts `usual` after the last received datagram, and stops `most` after that.
+    /// Returns how long no datagrams have arrived, counting only time not covered by earlier calls.
+    ///
+    /// - `usual` is a grace period that is not counted.
+    /// - `most` caps the sum of the results until the next datagram arrives.
     fn wait(&mut self, now: Instant, usual: Duration, most: Duration) -> Duration {
         let start = self.heard + usual;
         let from = self.waited.max(start);
@@ -55,15 +56,19 @@ impl Silence {
 }
 
 impl Membership {
-    /// Whether no datagram has arrived since the time `then`. Returns `false` once the silence has lasted so long that
-    /// the other members are presumed dead. Also returns `false` if `silence_aware` is off, or with fewer than two live
-    /// peers.
+    /// Whether no datagram has arrived since the given time, which suggests that this member itself is cut off.
+    ///
+    /// Returns `false` anyway if:
+    /// - the silence has lasted too long, because a cluster's last survivor must eventually declare the others dead
+    /// - the `silence_aware` option is off
+    /// - there are fewer than two live peers
     pub(crate) fn is_silent_since(&self, then: Instant, now: Instant) -> bool {
         let heard = self.silence.heard;
         self.counts_silence() && heard < then && now < heard + self.usual_silence() + self.longest_silence()
     }
 
-    /// Pauses the suspicion timers while this member receives no datagrams. The length of the pause is limited.
+    /// Pauses the suspicion timers while no datagrams arrive, by moving their deadlines. The pause begins after a grace
+    /// period, and lasts at most the maximum suspicion timeout.
     pub(crate) fn notice_silence(&mut self, now: Instant) {
         if !self.counts_silence() {
             return;
@@ -83,8 +88,7 @@ impl Membership {
         self.config.ping_interval * USUAL_INTERVALS
     }
 
-    /// Returns the longest time for which silence can pause the suspicion timers. It equals the maximum suspicion
-    /// timeout.
+    /// Returns how long this member may blame a lack of incoming datagrams on itself: the maximum suspicion timeout.
     fn longest_silence(&self) -> Duration {
         self.limits().timeout(0)
     }

@@ -1,14 +1,14 @@
 //! Anti-entropy: compares the local member table with those of peers, page by page, until they agree.
 //!
-//! This module runs on the control core and is pure. Every ping and ack carries one hash of the sender's table. If it
-//! differs from the receiver's own hash, the two members reconcile their tables:
+//! This module does no I/O. Every ping and ack carries a hash of the sender's table. If the receiver's hash differs,
+//! the two members reconcile their tables:
 //!
 //! - The initiator divides its table into 64 buckets and sends the hash of each.
 //! - The peer replies with pages that list its members in the buckets that differ.
 //! - The initiator requests the records that it lacks, and sends the records that the peer lacks.
 //!
-//! Anti-entropy does not tell the peer which members are dead. The peer may list a member that the initiator considers
-//! dead. The initiator then sends the death notice directly to that member, which can refute it if it is alive.
+//! Deaths are not sent to the peer. Suppose that the peer lists member A, which the initiator considers dead. The
+//! initiator then notifies A directly, so that A can refute its death.
 
 use std::time::Duration;
 
@@ -23,12 +23,12 @@ use crate::member;
 use crate::members::{Members, below};
 use crate::wire::{self, BUCKETS, Message, Numbers, PAGE_ENTRY_BYTES, PAGE_FIXED_BYTES, PULL_FIXED_BYTES};
 
-/// Maximum number of pages of member entries sent in response to a peer's bucket hashes.
+/// Maximum number of datagrams ("pages") in the reply to an anti-entropy request.
 const PAGES_MAX: usize = 4;
 /// Maximum number of datagrams of member records sent in response to one `Page` or `Pull` message.
 const RECORD_DATAGRAMS_MAX: usize = 10;
-/// Minimum number of ping intervals between anti-entropy rounds when the gossip queue is short but not empty. In that
-/// case gossip is likely to reconcile the tables sooner than anti-entropy would.
+/// Minimum number of ping intervals between anti-entropy rounds when the gossip queue is short but not empty. Gossip
+/// spreads a few updates faster than anti-entropy does.
 const PATIENCE_INTERVALS: u32 = 10;
 const FEW_NEWS: usize = 16;
 

@@ -7,7 +7,8 @@ use crate::identity::Id;
 
 const METADATA: &[u8] = b"confidential metadata";
 
-/// Returns a network with one member per setting. All members have joined through the first member.
+/// Returns a test network with one member for each encryption setting in `settings`. All members have tried to join
+/// through the first member.
 fn joined(settings: &[Option<Encryption>]) -> Net {
     let mut net = Net::new(settings.len());
     for (node, setting) in settings.iter().enumerate() {
@@ -81,7 +82,8 @@ fn a_repeated_sequence_number_does_not_repeat_the_key_stream() {
     assert_ne!(sealed(b"one")[..auth::HEADER_BYTES], sealed(b"two")[..auth::HEADER_BYTES]);
 }
 
-/// The expected bytes were computed independently, with Python's `hmac` and `openssl enc`.
+/// Checks the wire format of an encrypted datagram against fixed bytes. These bytes were computed independently, with
+/// Python's `hmac` and `openssl enc`.
 #[test]
 fn an_encrypted_datagram_stays_as_it_is_on_the_wire() {
     let hex: Vec<String> = sealed(b"body").iter().map(|byte| format!("{byte:02x}")).collect();

@@ -1,4 +1,5 @@
-//! An operator's day on three nodes. A producer writes throughout, and each of its records must be there once at the end.
+//! Tests an operator's routine tasks, such as draining and upgrading nodes, on a cluster of three nodes. A producer
+//! writes meanwhile. At the end, the topic must hold each of its records exactly once.
 
 use std::io::Write as _;
 use std::process::Stdio;

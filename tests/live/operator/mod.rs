@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::node::{Home, Node, free_port, without_own_settings};
 
-/// A folder with the program, and for each node N the files `nodeN.yaml` and `secretN`, and the directory `dataN`.
+/// A test installation in one folder. The folder holds the binary, plus `nodeN.yaml`, `secretN` and `dataN` per node.
 struct Site {
     homes: Vec<Home>,
 }
@@ -43,7 +43,8 @@ impl Site {
         self.homes[0].root.join(name)
     }
 
-    /// Returns a shell in the folder. In it, `hw` is the program, with a timeout for slow machines.
+    /// Returns a command that runs the shell script `line` in the test's directory. The script can call `hw`, which
+    /// runs the `highwater` binary with a long timeout for slow machines.
     fn shell(&self, line: &str) -> Command {
         let mut shell = Command::new("sh");
         without_own_settings(&mut shell);
@@ -60,7 +61,8 @@ impl Site {
         self.homes[id - 1].spawn_as(self.shell(&format!("exec ./highwater serve --config node{id}.yaml")))
     }
 
-    /// Runs a line, and checks its exit status. Returns its standard output, or after a failure its standard error.
+    /// Runs the shell command `line`, and asserts that it exits with `status`. Returns its standard output if `status`
+    /// is 0, and its standard error otherwise.
     #[track_caller]
     fn ends(&self, line: &str, status: i32) -> String {
         let output = self.shell(line).output().unwrap();

@@ -1,4 +1,4 @@
-//! The admin port with a login, used by the node's own commands.
+//! Tests the admin port when it requires TLS and a login, including access by the `highwater` command-line tool.
 
 use std::io::{Read as _, Write as _};
 

@@ -97,7 +97,10 @@ fn openssl_shakes_hands_in_both_versions() {
     }
 }
 
-/// akka/alpakka-kafka#306: Java reads an alert as a length and runs out of memory.
+/// Checks that a TLS port closes a plaintext client's connection without sending anything. A Java client would misread
+/// a TLS alert as the length of a Kafka response, and run out of memory.
+///
+/// Reported for other software in akka/alpakka-kafka#306.
 #[test]
 fn a_plain_client_on_a_tls_port_gets_no_byte() {
     let (home, _) = setup();
@@ -108,7 +111,9 @@ fn a_plain_client_on_a_tls_port_gets_no_byte() {
     logs(&node, "it speaks plain Kafka, and this port needs TLS");
 }
 
-/// confluentinc/librdkafka#1680
+/// Checks that the node logs the cause when a TLS client connects to a plaintext port.
+///
+/// Reported for other software in confluentinc/librdkafka#1680.
 #[test]
 fn a_tls_client_on_a_plain_port_is_named() {
     let home = Home::new("tls").set("profile", "dev");
@@ -117,7 +122,10 @@ fn a_tls_client_on_a_plain_port_is_named() {
     logs(&node, "speaks TLS; this port is plain Kafka");
 }
 
-/// redpanda-data/redpanda#9976: no file event announces the renewal.
+/// Checks that the node detects a renewed certificate by the file's content, without relying on file events. After an
+/// invalid renewal, the node must keep using the old certificate.
+///
+/// Reported for other software in redpanda-data/redpanda#9976.
 #[test]
 fn a_renewal_is_noticed_by_content_and_a_bad_one_changes_nothing() {
     let (home, first) = setup();
@@ -147,7 +155,10 @@ fn a_renewal_is_noticed_by_content_and_a_bad_one_changes_nothing() {
     assert!(is_served(&mut old));
 }
 
-/// nats-io/nats-server#8270
+/// Checks that removing a CA from the trusted CAs disconnects the clients whose certificates it signed. Clients of the
+/// remaining CA must stay connected.
+///
+/// Reported for other software in nats-io/nats-server#8270.
 #[test]
 fn removing_one_of_two_cas_closes_its_clients_only() {
     let ((home, first), second) = (setup(), Ca::new("second"));
@@ -166,7 +177,9 @@ fn removing_one_of_two_cas_closes_its_clients_only() {
     assert!(!is_served(&mut of(&first)) && is_served(&mut stays));
 }
 
-/// confluentinc/confluent-kafka-python#797
+/// Checks that the node closes an open connection when the client's certificate expires.
+///
+/// Reported for other software in confluentinc/confluent-kafka-python#797.
 #[test]
 fn a_connection_ends_with_its_certificate() {
     let (home, ca) = setup();
@@ -183,7 +196,9 @@ fn a_connection_ends_with_its_certificate() {
     assert!(is_served(&mut anonymous));
 }
 
-/// strimzi/strimzi-kafka-operator#5447
+/// Checks that the node logs at startup that its certificate does not cover its advertised host name.
+///
+/// Reported for other software in strimzi/strimzi-kafka-operator#5447.
 #[test]
 fn an_advertised_name_that_the_certificate_lacks_is_told_at_the_start() {
     let (home, ca) = setup();
@@ -196,7 +211,10 @@ fn an_advertised_name_that_the_certificate_lacks_is_told_at_the_start() {
     logs(&node, "connect by a name that the certificate has");
 }
 
-/// rustls/pemfile#15: an encrypted key is not "no key".
+/// Checks that the startup error says why a key file is unusable. For example, an encrypted key must be reported as
+/// encrypted, not as missing.
+///
+/// Reported for other software in rustls/pemfile#15.
 #[test]
 fn a_key_file_that_cannot_be_used_is_called_what_it_is() {
     let (home, ca) = setup();

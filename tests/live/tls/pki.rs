@@ -73,7 +73,8 @@ impl Leaf {
     }
 }
 
-/// Replaces a file atomically. The new file always gets the same modification time.
+/// Replaces a file atomically. The modification time is always set to the Unix epoch, so that a node can detect the
+/// change only by the content.
 pub fn replace(path: &Path, content: impl AsRef<[u8]>) {
     let new = path.with_extension("new");
     fs::write(&new, content).unwrap();

@@ -1,15 +1,13 @@
-//! I1: what was acknowledged stays readable, exactly once, whatever crashes.
+//! Checks that acknowledged batches stay readable, exactly once, across all crashes of a single node (invariant I1).
 //!
-//! For each partition the checker keeps *places*. A place is a batch, the offset at
-//! which a client saw it, and the last incarnation of the node that is known to have
-//! had it there. A place is *firm* once the node has promised to keep it for ever:
+//! The checker records the offset at which a client saw each batch. This entry is called a *place*. A place becomes
+//! *firm* when its batch must survive every future crash:
 //!
-//! - in an fsync topic, when the batch is acknowledged with `Acks::All`, or is read
-//! - at a clean stop, which flushes everything
-//! - in a replicated topic, at a crash that comes later than the flush interval after the batch was seen
+//! - Fsync topics: when the batch is read, or acknowledged with `Acks::All`.
+//! - Topics that flush in the background: when the flush interval has passed since a client saw the batch.
+//! - All topics: when the node stops cleanly.
 //!
-//! After a crash, the log is a prefix of what it was before. The
-//! prefix contains every firm place; everything behind it may be lost.
+//! A crash may truncate the log, but only after the last firm place.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,10 +32,9 @@ struct Log {
     durability: Durability,
     /// The known batches of the log by base offset. They never overlap.
     places: BTreeMap<u64, Place>,
-    /// Offset before which no batch may ever be lost, because the node has promised to keep them all.
+    /// The node has promised to keep all batches that begin below this offset for ever.
     firm_end: u64,
-    /// How much of the log is known to have survived the last crash: the incarnation
-    /// after the crash, and the offset up to which it still has all batches.
+    /// `(run, offset)`: all batches below the offset are known to have survived into that run of the node's process.
     confirmed: (Boot, u64),
 }
 
@@ -46,21 +43,21 @@ struct Place {
     uid: Uid,
     records: u64,
     firm: bool,
-    /// The last incarnation of the node that is known to have had the batch at this offset.
+    /// The latest run of the node's process in which the batch was known to be at this offset.
     boot: Boot,
     since: Instant,
 }
 
-/// A claim of the node that a batch is at an offset, from an acknowledgement or from the answer to a read.
+/// The position of a batch in the log, as the node reported it in an acknowledgement or a read response.
 #[derive(Clone, Copy, Debug)]
 pub struct Statement {
     pub partition: PartitionId,
     pub base: u64,
     pub uid: Uid,
-    /// The incarnation of the node that made the claim.
+    /// The run of the node's process that sent the response.
     pub boot: Boot,
     pub now: Instant,
-    /// Whether the node has thereby promised to keep the batch at this offset for ever.
+    /// Whether the response guarantees that the batch stays at offset `base` across all crashes.
     pub durable: bool,
 }
 
@@ -114,8 +111,9 @@ impl Acked {
         Ok(())
     }
 
-    /// Returns the end offset of a read that begins at `offset` and returns at least `bytes` bytes.
-    /// Returns `None` if the checker does not know enough of the log that incarnation `boot` has.
+    /// Predicts the end offset of a read that starts at `offset` and takes whole batches until it has enough bytes.
+    ///
+    /// Returns `None` if that part of the log is not fully known for `boot`, the process run that serves the read.
     pub fn end_of_read(
         &self,
         shadow: &Shadow,
@@ -141,9 +139,11 @@ impl Acked {
         None
     }
 
-    /// Checks the claim that the record at `offset` is the first one with the largest timestamp
-    /// below `end`. Returns a batch that disproves it, if incarnation `boot` is known to have
-    /// one. All records of a batch share a timestamp, which grows with the batch's number.
+    /// Checks the node's claim that `offset` is the first record with the largest timestamp below offset `end`. Returns
+    /// a batch that disproves the claim, if one is known. `boot` is the process run that answered.
+    ///
+    /// In the simulation, all records of a batch share one timestamp, and batches with higher ids have larger
+    /// timestamps.
     pub fn is_not_largest(&self, partition: PartitionId, offset: u64, end: u64, boot: Boot) -> Option<Uid> {
         let places = &self.logs[&partition].places;
         let (&base, said) = places.range(..=offset).next_back()?;
@@ -157,8 +157,10 @@ impl Acked {
         known.map(|(_, p)| p.uid).max().filter(|&uid| uid > said.uid)
     }
 
-    /// Handles a crash of incarnation `boot`. In replicated topics, the node must have flushed all batches
-    /// that clients saw more than `flush_within` earlier, so the next incarnations must still have them.
+    /// Records a crash of the node. `boot` identifies the process run that crashed.
+    ///
+    /// Replicated topics must flush each append within `flush_within`. A batch that a client saw longer ago than that
+    /// is therefore on disk, and must survive.
     pub fn crash(&mut self, now: Instant, boot: Boot, flush_within: Duration) {
         for log in self.logs.values_mut().filter(|l| l.durability == Durability::Replicated) {
             let aged = |p: &Place| p.boot == boot && p.since + flush_within < now;
@@ -169,8 +171,7 @@ impl Acked {
         }
     }
 
-    /// Handles a clean stop of incarnation `boot`. The node has flushed
-    /// all batches, so the next incarnations must still have them.
+    /// Records a clean stop, after which all batches must survive. `boot` identifies the process run that stopped.
     pub fn clean_stop(&mut self, boot: Boot) {
         for log in self.logs.values_mut() {
             let last = log.places.iter().rev().find(|(_, p)| p.boot == boot).map(|(&base, _)| base);
@@ -180,8 +181,11 @@ impl Acked {
         }
     }
 
-    /// Checks that a log has every batch that it must have. `seen` is the whole log up to `end`, as
-    /// incarnation `boot` returned it. [`Acked::learn`] must have been told of every batch in it.
+    /// Checks that a full read of the log lacks no batch that was promised as durable, or seen since the last restart.
+    ///
+    /// - `seen` lists the batches that were read. Pass each to [`Acked::learn`] first.
+    /// - `end` is the log's end offset.
+    /// - `boot` is the process run that served the read.
     pub fn audit(&self, partition: PartitionId, seen: &[(u64, Uid)], end: u64, boot: Boot) -> Verdict {
         let log = &self.logs[&partition];
         let mut seen = seen.iter().peekable();
@@ -212,7 +216,10 @@ impl Place {
 }
 
 impl Log {
-    /// Updates what is known of the other batches of the log, after a claim about one batch.
+    /// Extends what is known about a reported batch to the batches before it:
+    ///
+    /// - If the batch survived a crash, they survived too.
+    /// - If the batch is durable, they are durable too.
     fn follow(&mut self, told: &Statement, sent: &Sent) {
         // A crash leaves a prefix of the log, so a batch that survived it confirms all batches before it.
         let (boot, upto) = self.confirmed;
@@ -235,8 +242,9 @@ impl Log {
         }
     }
 
-    /// Marks batches up to offset `base` as firm, which means that the node must keep them for ever. Only batches that
-    /// incarnation `boot` is known to have are marked.
+    /// Marks the batches up to and including the batch at offset `base` as durable.
+    ///
+    /// Skips batches not seen since the process run `boot` began, because an earlier crash may have lost them.
     fn firm_to(&mut self, base: u64, boot: Boot) {
         for (_, place) in self.places.range_mut(self.firm_end.min(base)..=base) {
             place.firm |= place.boot >= boot;
@@ -250,9 +258,13 @@ impl Log {
         overlapping.or_else(|| self.places.range(base..base + records).next().map(|(&b, _)| b))
     }
 
-    /// Removes the batches that a crash must have truncated before the batch in `told` was appended: those
-    /// at offset `from` or later that are known only from earlier incarnations. It is a violation if the
-    /// node had promised to keep one of them, or if a batch that is still there overlaps the one in `told`.
+    /// Forgets the batches that a crash must have truncated, given that a batch was reported at a new offset.
+    ///
+    /// Of the batches at offset `from` or later, these are forgotten:
+    /// - batches that overlap the reported batch
+    /// - batches last seen before a crash that preceded the first send of the reported batch
+    ///
+    /// Returns a violation if such a batch was durable, or if no crash can explain an overlap.
     fn cut(&mut self, shadow: &mut Shadow, told: &Statement, from: u64) -> Verdict {
         let sent = shadow.of(told.uid);
         let (end, first_boot) = (told.base + u64::from(sent.records), sent.first_boot);

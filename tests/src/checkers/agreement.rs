@@ -1,6 +1,7 @@
-//! I4 of a cluster, checked during the run: every in-sync replica has the last committed record. Only
-//! the offset and the leader epoch of the record are compared, because two logs that agree on these
-//! agree on everything before the record. [`super::committed`] checks what clients and the audit see.
+//! Checks throughout a cluster simulation that every in-sync replica has the last committed record (invariant I4).
+//!
+//! Only the record's offset and leader epoch are compared. Two logs that agree on both also agree on all earlier
+//! records. A separate checker, [`super::committed`], checks the records that clients read.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,9 @@ pub const NAME: &str = "I4 agreement";
 
 #[derive(Debug, Default)]
 pub struct Agreement {
-    /// The largest high watermark that any leader of a partition had, and the leader epoch of the last record below it.
+    /// The end of each partition's committed records, as a pair:
+    /// - the largest high watermark that any leader has had
+    /// - the leader epoch of the last committed record
     last: BTreeMap<PartitionId, (Offset, LeaderEpoch)>,
 }
 
@@ -32,8 +35,10 @@ impl Agreement {
         self.last.get(&partition).map(|last| last.0)
     }
 
-    /// Checks that a replica has the last committed record, if it is in sync. `found`
-    /// is the leader epoch of the replica's record just before [`Self::end`].
+    /// Checks that the replica on `node` has the last committed record. The check applies only if `node` is in the ISR.
+    ///
+    /// - `truth` is the partition's current assignment, including its ISR.
+    /// - `found` is the leader epoch of the replica's record at the last committed offset.
     pub fn check(&self, truth: &Assignment, node: NodeId, found: Option<LeaderEpoch>) -> Verdict {
         let Some(&(end, epoch)) = self.last.get(&truth.partition) else { return Ok(()) };
         if found != Some(epoch) && truth.isr.contains(&node) {

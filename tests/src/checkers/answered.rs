@@ -1,4 +1,5 @@
-//! I9: every request is answered once, in the order of the requests, in bounded time, or its connection closes.
+//! Checks that requests are answered exactly once, in order, and in bounded time (invariant I9). Requests on a
+//! connection that closes need no answer.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use crate::wire::Call;
 
 pub const NAME: &str = "I9 answered";
 
-/// How much longer the node may take for an answer than the request itself allows.
-/// This is ample, because simulated disks are slow by tenths of a second at most.
+/// Extra time that the node gets to answer a request, on top of the request's own timeout. This is ample, because a
+/// simulated disk delays an operation by a few tenths of a second at most.
 pub const ALLOWANCE: Duration = Duration::from_secs(5);
 
 /// Checks that an answer belongs to the oldest open call of its connection.
@@ -25,8 +26,8 @@ pub fn on_answer(correlation: u32, expected: Option<u32>) -> Verdict {
     }
 }
 
-/// Checks that a call has not waited too long. `open` is the oldest
-/// call without an answer on a connection whose client reads.
+/// Checks that a connection's oldest unanswered request has not waited too long. Do not call this while the client has
+/// paused reading responses.
 pub fn on_waiting(open: &Call, sent_at: Instant, now: Instant) -> Verdict {
     if now.since(sent_at) > open.patience() + ALLOWANCE {
         let waited = now.since(sent_at);

@@ -1,6 +1,8 @@
-//! I1, I4 and I10 of a cluster. A batch is committed if it was acknowledged with `acks=all`, or if any replica returned
-//! it to a consumer. It then stays at its offset for ever, exactly once, on every later leader and on every replica. So
-//! no two replicas ever return different records for one offset, and no record that a consumer saw vanishes.
+//! Checks that a cluster never loses, moves or duplicates a committed batch (invariants I1, I4 and I10).
+//!
+//! A batch is committed once it is acknowledged with `acks=all`, or once any replica returns it to a consumer. The
+//! batch must then stay at its offset for ever, on every later leader and on every replica. So replicas never return
+//! different records for one offset, and no record that a consumer saw vanishes.
 
 use std::collections::BTreeMap;
 
@@ -29,14 +31,14 @@ struct Place {
     shown: bool,
 }
 
-/// A claim of a node, made to a producer or a consumer, that a batch is at an offset.
+/// The position of a batch in the log, as a node reported it to a producer or a consumer.
 #[derive(Clone, Copy, Debug)]
 pub struct Statement {
     pub partition: PartitionId,
     pub base: u64,
     pub uid: Uid,
     pub records: u64,
-    /// Leader epoch in the batch's header if a consumer read the batch; `None` if a producer got an acknowledgement.
+    /// The batch's leader epoch, if this report comes from a read response. `None` for a produce acknowledgement.
     pub shown: Option<i32>,
 }
 
@@ -99,8 +101,10 @@ impl Committed {
         self.bases.contains_key(&uid)
     }
 
-    /// Checks that a replica has every committed batch. `seen` is its whole log, read
-    /// up to `end`. [`Committed::learn`] must have been told of every batch in it.
+    /// Checks that the replica on `node` has every committed batch.
+    ///
+    /// `seen` lists all of the replica's batches below offset `end`. Each of these batches must already have been
+    /// passed to [`Committed::learn`].
     pub fn audit(&self, partition: PartitionId, node: NodeId, seen: &[(u64, Uid)], end: u64) -> Verdict {
         let Some(log) = self.logs.get(&partition) else { return Ok(()) };
         let mut seen = seen.iter().peekable();

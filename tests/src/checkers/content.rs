@@ -1,5 +1,5 @@
-//! Content: consumers read only what a producer sent to this partition,
-//! byte for byte, and nothing that the node said it had refused.
+//! Checks the content of the batches that consumers read. Each batch must match, byte for byte, a batch that a producer
+//! sent to the same partition. A batch that the node refused must never appear.
 
 use highwater_shards::ids::PartitionId;
 

@@ -1,7 +1,8 @@
-//! I2: the high watermark never regresses within an incarnation of the node, and for an fsync topic never at all.
+//! Checks that the high watermark of a single node does not regress (invariant I2). For an fsync topic, this holds even
+//! across restarts. For other topics, it holds only within one incarnation (process run) of the node.
 //!
-//! Answers on different connections may overtake each other. So an answer is only compared
-//! with what clients had heard before its request was sent, and must not be below that.
+//! Responses on different connections may overtake each other. So a response is compared only with the high watermarks
+//! that clients had received before its request was sent.
 
 use std::collections::BTreeMap;
 
@@ -22,21 +23,21 @@ pub struct HighWatermarks {
 #[derive(Debug)]
 struct Mark {
     fsync: bool,
-    /// Highest high watermark that clients have heard of in this incarnation.
+    /// The highest value that clients have received during the node's current boot.
     boot: u64,
-    /// Highest high watermark that clients have ever heard of and that no crash may undo.
+    /// The largest high watermark that clients have ever received, across restarts. It is tracked only for fsync
+    /// topics, where a crash must not lower the high watermark.
     ever: u64,
-    /// Whether the high watermark cannot advance, because replicas are missing.
-    /// The node then does not know the high watermark after a restart.
+    /// Whether the high watermark is blocked, because the ISR or its minimum size demands more than this one node.
+    /// After a restart in this state, the node may report a lower high watermark than before.
     withheld: bool,
-    /// Number of times that `withheld` became true.
+    /// Number of times that `withheld` has changed from `false` to `true`.
     withholdings: u32,
-    /// High watermarks that clients have heard of in this incarnation, each with the time when it was first heard. The
-    /// list is in ascending order of both.
+    /// The rises of the high watermark since the node booted, oldest first, as `(offset, time first seen by a client)`.
     heard: Vec<(u64, Instant)>,
 }
 
-/// What clients had heard of the high watermark when a request was sent. The answer must not be below it.
+/// What clients knew of the high watermark when a request was sent. The response must not report less.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Floor {
     boot: u64,
@@ -59,8 +60,9 @@ impl HighWatermarks {
         Floor { boot: m.boot, ever: m.ever, withheld: m.withheld, withholdings: m.withholdings }
     }
 
-    /// Returns the lowest valid high watermark for the answer to a request.
-    /// `floor` is what clients had heard when the request was sent.
+    /// Returns the lower bound for the high watermark in a response. Take `floor` when the request is sent.
+    ///
+    /// Values from before a restart count only for fsync topics, and only if the high watermark was free to advance.
     pub fn least(&self, partition: PartitionId, floor: Floor) -> u64 {
         let m = &self.marks[&partition];
         // What clients heard from earlier incarnations counts only if the high
@@ -75,7 +77,10 @@ impl HighWatermarks {
         m.withheld = withheld;
     }
 
-    /// Called when a client has heard of a high watermark of at least `end`.
+    /// Records that a response has shown a client that the high watermark is at least `end`.
+    ///
+    /// - `boot` is the node incarnation that sent the response.
+    /// - `present` is the node's current incarnation.
     pub fn passed(&mut self, partition: PartitionId, end: u64, boot: Boot, present: Boot, now: Instant) {
         let m = self.marks.get_mut(&partition).expect("partitions are added when they are made");
         if m.fsync {
@@ -87,13 +92,14 @@ impl HighWatermarks {
         }
     }
 
-    /// Returns the time at which a client first heard in this incarnation that the high watermark is above `offset`.
+    /// Returns when a client first saw a high watermark above `offset`. Only responses since the last restart count.
     pub fn heard_above(&self, partition: PartitionId, offset: u64) -> Option<Instant> {
         let heard = &self.marks[&partition].heard;
         heard.get(heard.partition_point(|&(end, _)| end <= offset)).map(|&(_, at)| at)
     }
 
-    /// Checks the high watermark in an answer. `floor` is what clients had heard when the request was sent.
+    /// Checks that the high watermark in a response has not regressed, and records it. Take `floor` when the request is
+    /// sent.
     pub fn on_seen(
         &mut self,
         partition: PartitionId,

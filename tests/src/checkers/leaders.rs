@@ -1,4 +1,5 @@
-//! I5: in each leader epoch of a partition, at most one incarnation of one node leads.
+//! Checks that a partition has at most one leader in each leader epoch (invariant I5). A node that has restarted counts
+//! as a different leader.
 
 use std::collections::BTreeMap;
 

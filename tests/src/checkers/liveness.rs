@@ -1,5 +1,8 @@
-//! I11: within a bounded time after the last fault, all waiting requests end,
-//! every partition accepts records, and every log is readable as a whole.
+//! Checks that the system recovers within a bounded time after the last fault (invariant I11). By then:
+//!
+//! - all waiting requests have ended
+//! - every partition accepts records
+//! - every log can be read from start to end
 
 use std::time::Duration;
 
@@ -10,9 +13,11 @@ pub const NAME: &str = "I11 liveness";
 /// Longest time that a clean stop may take.
 pub const STOP_MAX: Duration = Duration::from_secs(25);
 
-/// Returns the longest allowed virtual time from the end of the faults to the end of the final audit. It is longer with
-/// consumer `groups`: a silent member delays a rebalance by its session timeout plus the rebalance timeout, and the
-/// next rebalance may be delayed again.
+/// Returns the limit on the simulated time between the last fault and the end of the run. Within this limit, the system
+/// must recover and every log must be read back.
+///
+/// `groups` is true if the run uses consumer groups, which need a longer limit. An unresponsive member delays a
+/// rebalance by its session timeout plus the rebalance timeout. The same can happen in the next rebalance.
 pub fn bound(groups: bool) -> Duration {
     Duration::from_secs(if groups { 150 } else { 30 })
 }

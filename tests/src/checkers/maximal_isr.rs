@@ -1,9 +1,9 @@
-//! I3: the high watermark is at most the smallest log end of the replicas in the
-//! committed ISR. With `Durability::Fsync`, their flushed ends count instead. So
-//! every in-sync replica has everything that any leader ever considered committed.
+//! Checks that every in-sync replica has all records that any leader ever considered committed (invariant I3).
 //!
-//! A leader may also wait for replicas outside of the committed ISR. This only holds its
-//! high watermark back, so the committed ISR gives the weakest condition that must hold.
+//! The high watermark must not exceed any ISR member's log end, or its flushed end with `Durability::Fsync`.
+//!
+//! The ISR here is the one in the cluster metadata. A leader may wait for further replicas too. The checker ignores
+//! them, because waiting can only lower the high watermark.
 
 use std::collections::BTreeMap;
 

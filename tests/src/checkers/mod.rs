@@ -1,8 +1,9 @@
-//! The checkers, one file for each invariant. Each checker is
-//! told what happened, and reports when its invariant is broken.
+//! The simulator's invariant checkers, one per file. A checker is told what happened, and reports any violation of its
+//! invariant.
 //!
-//! Those of a single node, which [`Checkers`] has, know only what clients and the control core can see, and the times of
-//! crashes. Those of a cluster also see the log ends and high watermarks of its replicas.
+//! - The single-node checkers are collected in [`Checkers`]. They know only what clients and the node's control core
+//!   can see, and the times of crashes.
+//! - The cluster checkers also see the log ends and high watermarks of the replicas.
 
 pub mod acked;
 pub mod agreement;
@@ -76,8 +77,8 @@ pub struct Checkers {
     pub high_watermark: high_watermark::HighWatermarks,
     revisions: revisions::Revisions,
     pub visible: visible::Visible,
-    /// Number of the node's current incarnation, or of the next one while the
-    /// node is down. An answer that an earlier incarnation sent may be outdated.
+    /// The number of the single simulated node's current process run, or of the next run while the node is down.
+    /// Responses from earlier runs may be outdated.
     boot: Boot,
     story: Option<Vec<String>>,
 }
@@ -89,8 +90,8 @@ impl Checkers {
         self.visible.add(partition);
     }
 
-    /// Checks that a read was answered soon after the bytes that it
-    /// waited for were available, and not only at the end of its wait.
+    /// Checks that a long-polling read was answered soon after enough bytes became available, rather than at its
+    /// timeout.
     fn check_awake(
         &self,
         open: &Open,

@@ -1,4 +1,7 @@
-//! I1, order: the batches of one [`Lane`] are in the log in the order in which they were made.
+//! Checks that the log keeps each producer's batches in their original order.
+//!
+//! Order is required only within a [`Lane`]. An idempotent producer has one lane. A non-idempotent producer has one
+//! lane per connection. This check is part of invariant I1, that acknowledged batches stay readable.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
-//! I7: within an incarnation, the metadata revisions that a shard applies
-//! only grow, and its sessions never show an older revision than before.
+//! Checks that metadata revisions never go backward while a node runs (invariant I7).
+//!
+//! Each shard must apply revisions in increasing order. A client connection must never see an older revision than
+//! before.
 
 use std::collections::BTreeMap;
 

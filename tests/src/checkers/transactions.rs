@@ -1,8 +1,13 @@
-//! I12: transactions are isolated and atomic.
+//! Checks that transactions are isolated and atomic (invariant I12).
 //!
-//! `read_committed` consumers get no record before its producer has asked to commit, get none twice, and agree on every
-//! batch. In the end each transaction is whole or absent, and each acknowledged one is whole. Every transaction also
-//! advances its group's offset by one, so the whole transactions must count up without a gap or a repetition.
+//! - A `read_committed` consumer gets a record only after its producer has asked to commit.
+//! - No batch is delivered at two different offsets.
+//! - All consumers agree on whether a batch is committed or aborted.
+//! - At the end, each transaction has been delivered either completely or not at all.
+//! - A transaction whose commit was acknowledged has been delivered completely.
+//!
+//! Each transaction also reads a consumer group's committed offset N, and commits N + 1. So a group's first delivered
+//! transaction must have read 0, the second 1, and so on.
 
 use std::collections::BTreeMap;
 
@@ -12,20 +17,21 @@ use super::{Verdict, broken};
 
 pub const NAME: &str = "I12 transactions";
 
-/// A batch, by the number of its transaction and its own number in that transaction.
+/// Identifies a batch as `(transaction id, index of the batch within the transaction)`.
 pub type Part = (usize, usize);
 
 #[derive(Debug, Default)]
 pub struct Transactions {
     all: Vec<Transaction>,
-    /// Whether consumers delivered or skipped the batch at each offset.
+    /// The outcome for the batch at each offset: `true` if consumers delivered the batch, `false` if they skipped it as
+    /// aborted.
     delivered: BTreeMap<(PartitionId, Offset), bool>,
 }
 
 #[derive(Debug, Default)]
 struct Transaction {
     group: usize,
-    /// The group's offset when the transaction began.
+    /// The consumer group's committed offset, as read at the start of this transaction.
     input: i64,
     parts: usize,
     may_commit: bool,
@@ -34,7 +40,11 @@ struct Transaction {
 }
 
 impl Transactions {
-    /// Returns the number of a new transaction.
+    /// Registers a new transaction, and returns its id.
+    ///
+    /// - `group` is the consumer group whose committed offset the transaction advances.
+    /// - `input` is that offset at the start of the transaction.
+    /// - `parts` is the number of batches in the transaction.
     pub fn begin(&mut self, group: usize, input: i64, parts: usize) -> usize {
         self.all.push(Transaction { group, input, parts, ..Transaction::default() });
         self.all.len() - 1
@@ -84,7 +94,7 @@ impl Transactions {
         Ok(())
     }
 
-    /// Returns the numbers of acknowledged commits and of batches that consumers skipped.
+    /// Returns two counts: how many commits were acknowledged, and how many batches consumers skipped as aborted.
     pub fn counts(&self) -> (u64, u64) {
         let skipped = self.delivered.values().filter(|delivered| !**delivered).count();
         (self.all.iter().filter(|txn| txn.is_acked).count() as u64, skipped as u64)

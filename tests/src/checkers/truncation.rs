@@ -1,5 +1,5 @@
-//! I6: no in-sync replica truncates committed records. Also, a replica
-//! that restarts still has everything that it had flushed.
+//! Checks that no in-sync replica truncates committed records (invariant I6). Also checks that a restarted replica
+//! still has everything that it had flushed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,14 +35,18 @@ pub struct Seen {
 }
 
 impl Truncations {
-    /// Forgets the replica of a node that no longer holds the partition. If the replica returns, it may be empty.
+    /// Records that `node` no longer holds a replica of the partition. If the node later gets the partition back, an
+    /// empty log does not count as data loss.
     pub fn on_left(&mut self, partition: PartitionId, node: NodeId) {
         self.left.insert((partition, node));
         self.replicas.remove(&(partition, node));
     }
 
-    /// Compares a replica with its last observed state. `committed`
-    /// is the largest high watermark that any leader has had so far.
+    /// Checks that a replica has not lost committed or flushed records since the previous call for that replica.
+    ///
+    /// - `truth` is the partition's current assignment, including its ISR.
+    /// - `committed` is the largest high watermark that any leader has had so far.
+    /// - `seen` is the replica's current state.
     pub fn on_seen(&mut self, truth: &Assignment, committed: Offset, seen: &Seen) -> Verdict {
         let Seen { node, life, log_end, flushed_end } = *seen;
         let partition = truth.partition;

@@ -1,8 +1,8 @@
-//! I10: a record is never visible to a consumer before the high watermark
-//! passes it. Also, a read returns the batches that were asked for.
+//! Checks that consumers never see a record before the high watermark passes it (invariant I10). Also checks that a
+//! read returns the requested batches.
 //!
-//! During a *freeze* the high watermark of a partition cannot advance, because replicas are
-//! missing. Records that are sent during a freeze must stay hidden from consumers until it ends.
+//! A *freeze* is a period in which missing replicas keep a partition's high watermark from advancing. Records that are
+//! sent during a freeze must stay hidden from consumers until the freeze ends.
 
 use std::collections::BTreeMap;
 
@@ -31,21 +31,22 @@ impl Visible {
         self.freezes.insert(partition, Freeze::default());
     }
 
-    /// Begins a freeze: the partition's high watermark cannot advance,
-    /// because its shard has applied an assignment that does not let it.
+    /// Records that the partition's high watermark is frozen. Call this after the shard has applied an ISR or a minimum
+    /// ISR size that this node alone cannot satisfy.
     pub fn begin_freeze(&mut self, partition: PartitionId) {
         let f = self.freezes.get_mut(&partition).expect("partitions are added when they are made");
         f.count += u32::from(!f.on);
         f.on = true;
     }
 
-    /// Ends the freeze: the partition's high watermark may advance again,
-    /// because its shard is about to get an assignment that lets it.
+    /// Records that the partition's high watermark is no longer frozen. Call this before the shard gets the assignment
+    /// that unfreezes it.
     pub fn end_freeze(&mut self, partition: PartitionId) {
         self.freezes.get_mut(&partition).expect("partitions are added when they are made").on = false;
     }
 
-    /// Returns the number of the current freeze of the partition's high watermark, or `None` if it can advance.
+    /// Returns the id of the partition's current freeze, a period in which the high watermark cannot advance. Returns
+    /// `None` if the high watermark can advance.
     pub fn freeze(&self, partition: PartitionId) -> Option<u32> {
         let f = self.freezes[&partition];
         f.on.then_some(f.count)
@@ -63,9 +64,13 @@ impl Visible {
     }
 }
 
-/// Checks the batches that a read returned. The first one must hold the requested offset. The others
-/// must follow without gaps, with leader epochs that never decrease, and end at the high watermark
-/// at the latest. There must be at least one batch if the offset is below the high watermark.
+/// Checks the batches that a read returned:
+///
+/// - The first batch contains the requested offset.
+/// - The batches follow each other without gaps.
+/// - Their leader epochs never decrease.
+/// - No batch extends beyond the high watermark.
+/// - There is at least one batch if the requested offset is below the high watermark.
 pub fn check_shape(read: &ReadCall, said: &ReadSaid, batches: &[Batch]) -> Verdict {
     let (partition, offset, hw) = (read.partition, read.offset.0, said.high_watermark.0);
     let wrong = |what: String| Err(broken(NAME, format!("{partition}: a read at {offset}: {what}")));

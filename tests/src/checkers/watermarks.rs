@@ -1,8 +1,7 @@
-//! I2 of a cluster: the high watermark never regresses within a leader epoch.
+//! Checks that a partition's high watermark in a cluster never regresses within a leader epoch (invariant I2).
 //!
-//! Also, a leader that is asked where the committed records end must not name a lower end than clients
-//! had heard of before. Only what they had heard in the leader's epoch or an earlier one counts: until
-//! its lease expires, a deposed leader may answer without knowing what its successor commits.
+//! Also checks that a leader of epoch N never reports less than clients received in epochs up to N. Epochs after N do
+//! not count, because a deposed leader may keep answering until its lease expires.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +17,8 @@ pub struct Watermarks {
     epochs: BTreeMap<PartitionId, (LeaderEpoch, Offset)>,
     /// The largest high watermark that any leader of a partition has had. Everything below it is committed.
     committed: BTreeMap<PartitionId, Offset>,
-    /// For each leader epoch, the largest high watermark that clients heard of while that epoch was the latest. The
-    /// value came from the leader of that epoch or of an earlier one.
+    /// The largest high watermark that clients received while each leader epoch was current. Includes responses from
+    /// deposed leaders.
     heard: BTreeMap<(PartitionId, LeaderEpoch), u64>,
     /// The latest leader epoch in which a node was seen to lead a partition.
     led: BTreeMap<(PartitionId, NodeId), LeaderEpoch>,
@@ -65,16 +64,15 @@ impl Watermarks {
         self.led.get(&(partition, node)).copied()
     }
 
-    /// Returns the lowest valid answer to the question where the committed
-    /// records end, if the node leads the partition and is asked now.
+    /// Returns the lowest high watermark that `node`, as the partition's leader, may report for a request sent now.
     pub fn floor(&self, partition: PartitionId, node: NodeId) -> u64 {
         let Some(led) = self.led(partition, node) else { return 0 };
         let up_to = (partition, LeaderEpoch(0))..=(partition, led);
         self.heard.range(up_to).map(|(_, &end)| end).max().unwrap_or_default()
     }
 
-    /// Checks a leader's answer to the question where the committed records end.
-    /// `floor` is what [`Self::floor`] returned when the question was sent.
+    /// Checks that the high watermark `offset`, which a leader reported to a client, has not regressed. `floor` is the
+    /// lowest valid value, computed by [`Self::floor`] when the request was sent.
     pub fn on_latest(
         &mut self,
         partition: PartitionId,

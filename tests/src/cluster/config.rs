@@ -10,13 +10,15 @@ use crate::config::{Features, Topic};
 use crate::disk::DiskConfig;
 use crate::rng::Rng;
 
-/// The runs of seeds from this one on have consumer groups. They take longer than the others.
+/// The lowest seed whose run has consumer groups. Runs with consumer groups take longer than the others.
 pub const GROUPS_FROM: u64 = 1 << 32;
-/// The runs of seeds from this one on have transactions instead of consumer groups.
+/// The seed's range selects the workload. Seeds from this value up test transactions instead of consumer groups.
 pub const TRANSACTIONS_FROM: u64 = 1 << 33;
 
-/// Returns the configuration of a cluster for a seed, with every feature
-/// on, or, in a `swarm`, with a random subset of the features on.
+/// Generates the configuration of a cluster run from a random seed.
+///
+/// If `swarm` is set, a random subset of the features (kinds of faults and client behavior) is enabled.
+/// Otherwise all cluster features are enabled.
 pub fn of_seed(seed: u64, swarm: bool) -> Config {
     let all = Features::OF_CLUSTER;
     with(seed, if swarm { all.swarm(&mut Rng::new(seed, "cluster features", 0)) } else { all })
@@ -117,7 +119,7 @@ pub fn with(seed: u64, features: Features) -> Config {
     if (groups || transactions) && !r.chance(100) { with_few_records(config) } else { config }
 }
 
-/// Shrinks the traffic that has nothing to do with groups or transactions. The faults stay the same.
+/// Reduces the ordinary produce and fetch traffic of a run that tests groups or transactions. The faults stay the same.
 fn with_few_records(mut config: Config) -> Config {
     config.topics.drain(1..config.client_topics());
     config.shards[1..].fill(1);

@@ -29,7 +29,7 @@ use crate::world::Counts;
 #[derive(Debug, Default)]
 pub struct ClusterCheckers {
     shadow: Shadow,
-    /// Metadata revisions that sessions showed to clients.
+    /// Checks that the metadata revision in the responses on a client connection never decreases.
     revisions: Revisions,
     committed: Committed,
     watermarks: Watermarks,
@@ -39,7 +39,8 @@ pub struct ClusterCheckers {
     truncations: Truncations,
     /// The committed assignment of each partition.
     truth: Truth,
-    /// Replica states that have passed the checks since their partition's assignment or committed end last changed.
+    /// A cache of replica states that have passed the replication invariant checks, by partition.
+    /// A partition's entries are dropped when its assignment changes or its high watermark advances.
     passed: BTreeMap<PartitionId, Vec<Passed>>,
     /// Metadata revisions that the shards of each node applied.
     applied: Vec<Revisions>,
@@ -49,14 +50,13 @@ pub struct ClusterCheckers {
     story: Option<Vec<String>>,
 }
 
-/// A replica's state that has passed the checks. It holds all that the checkers read of the replica, so the checks are
-/// skipped while it is unchanged.
+/// A replica's state when the invariant checks last passed. The checks are skipped until the state changes.
 #[derive(Debug)]
 struct Passed {
     node: NodeId,
     life: u32,
     look: ReplicaLook,
-    /// The offset of the last committed record, and the leader epoch that the replica has there.
+    /// The offset of the last committed record, and that offset's leader epoch in this replica's log.
     last: Option<(Offset, Option<LeaderEpoch>)>,
 }
 
@@ -96,7 +96,8 @@ impl Judge for ClusterCheckers {
         Known { least: self.watermarks.floor(partition, node), led, ..Known::default() }
     }
 
-    /// An acknowledgement of an append with `acks=1` promises nothing.
+    /// Records an acknowledged batch as committed.
+    /// Ignores appends with `acks=1`, whose acknowledgement guarantees nothing.
     fn on_acked(&mut self, open: &Open, uid: Uid, base: u64, _: Instant) -> Verdict {
         if !open.is_for_all() {
             return Ok(());
@@ -171,7 +172,7 @@ impl Judge for ClusterCheckers {
         self.applied[node].on_applied(shard, revision)
     }
 
-    /// If the assignments make the node a leader, no other node may lead in the same leader epoch.
+    /// Checks that each leader epoch has only one leader. Ignores assignments that do not name `node` as leader.
     fn on_assigned(&mut self, node: usize, life: u32, assign: &[Assignment]) -> Verdict {
         let node = node_id(node);
         for a in assign.iter().filter(|a| a.leader == Some(node)) {

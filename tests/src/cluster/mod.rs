@@ -1,11 +1,12 @@
-//! Simulates a whole cluster: several nodes of real shards that replicate to each other over a simulated
-//! network. Each shard has a simulated disk, each node has a control plane, and clients follow the leaders.
-//! [`crate::world`] drives the simulation, as it does for a single node.
+//! Simulates a cluster: real shards replicate between nodes, over a simulated network and simulated disks.
+//! [`crate::world`] drives the simulation.
 //!
-//! - [`config`] draws the sizes, speeds and faults of a run
-//! - [`controls`] runs the control planes; [`plane`] has the types that they exchange with the world
-//! - [`groups`] are members of consumer groups, and [`transactions`] are transactional clients
-//! - [`judge`] checks the invariants against what clients heard and what the replicas hold
+//! - [`config`] picks a run's sizes, speeds and faults at random
+//! - [`controls`] runs each node's control plane, which manages the cluster metadata
+//! - [`plane`] defines the messages between control planes and shards
+//! - [`groups`] simulates consumer groups
+//! - [`transactions`] simulates transactional clients
+//! - [`judge`] checks client responses and replica contents against the invariants
 
 pub mod config;
 pub mod controls;

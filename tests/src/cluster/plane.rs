@@ -17,7 +17,8 @@ pub type ToShard = plane::ToShard<SimWire>;
 pub type FromShard = plane::FromShard<SimWire>;
 pub type Cx<'a> = plane::Cx<'a, SimWire, Planes>;
 
-/// Returns the assignment of a partition; `None` if there is no such partition, or if the run did not create it.
+/// Returns a partition's assignment from `image`, with the topic settings from `config`.
+/// Returns `None` if `image` lacks the partition or `config` lacks the topic.
 pub fn assignment(image: &Image, id: PartitionId, config: &Config) -> Option<Assignment> {
     let state = image.partition(id)?;
     let made = config.topics.get(usize::try_from(id.topic.0).ok()? - 1)?;
@@ -37,7 +38,8 @@ pub fn assignment(image: &Image, id: PartitionId, config: &Config) -> Option<Ass
     })
 }
 
-/// Converts a message from the control plane to a shard. The simulator's front reads another form of the metadata.
+/// Converts a control plane message for delivery to a simulated shard.
+/// The conversion replaces the full cluster metadata (`Image`) with the simulator's simpler form.
 pub fn translated(message: FromControl<Arc<Image>, Reply>, config: &Config) -> ToShard {
     match message {
         FromControl::Delta { revision, view, assign, unassign } => {

@@ -1,11 +1,13 @@
-//! Checks the invariants of control planes:
+//! Checks the invariants of the control planes:
 //!
-//! - *images*: at each revision, every node has the image that follows from the log
-//! - *revisions*: a shard is told of ever higher revisions, and of a
-//!   partition only after the node has persisted that the shard owns it (I7)
-//! - *leaders*: in each leader epoch of a partition, at most one incarnation of one node leads (I5)
-//! - *answers*: each request is answered once, and truthfully: acknowledged changes are in the log, and changes
-//!   that were refused for lack of a controller or of storage are not; no producer id is given twice (I9)
+//! - *images*: a node's metadata image at each revision equals the result of replaying the metadata log.
+//! - *revisions* (I7): the metadata revisions sent to a shard only increase. A shard learns of a partition only after
+//!   the node has persisted that the shard owns it.
+//! - *leaders* (I5): at most one incarnation of one node leads a partition in each leader epoch.
+//! - *answers* (I9): each request is answered exactly once. Acknowledged changes are in the log. Changes refused for
+//!   lack of a controller or of storage are not in the log. No producer id is issued twice.
+//!
+//! I5, I7 and I9 are invariants listed in `shards/README.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,16 +23,16 @@ use crate::checkers::{Verdict, broken};
 
 #[derive(Debug, Default)]
 pub struct Checkers {
-    /// The last image of each node that was found to follow from the log.
+    /// For each node, the latest metadata image that was checked against the metadata log.
     images: BTreeMap<NodeId, Image>,
     /// The node that led in each leader epoch of a partition, and the node's incarnation.
     leaders: BTreeMap<(PartitionId, LeaderEpoch), (NodeId, u32)>,
     producers: BTreeSet<ProducerId>,
-    /// Topics whose creation was acknowledged and must therefore be in the log. `deleted` has the topics whose deletion
-    /// was acknowledged.
+    /// Topics whose creation was acknowledged. These topics must appear in the metadata log.
     created: Vec<(String, TopicId)>,
+    /// Topics whose deletion was acknowledged.
     deleted: Vec<TopicId>,
-    /// Names of topics whose creation was definitely refused and must therefore not be in the log.
+    /// Names of topics whose creation was definitely refused. These topics must not appear in the metadata log.
     refused: Vec<String>,
 }
 
@@ -45,8 +47,7 @@ impl Checkers {
         Err(broken("images", what))
     }
 
-    /// Checks an assignment that a shard of the node applies. If it makes
-    /// the node a leader, no other node may lead in the same leader epoch.
+    /// Checks that each leader epoch has only one leader. Called when a shard of `node` applies a partition assignment.
     pub fn assigned(&mut self, node: NodeId, life: u32, assignment: &Assignment) -> Verdict {
         if assignment.leader != Some(node) {
             return Ok(());
@@ -148,7 +149,7 @@ impl Checkers {
         Ok(())
     }
 
-    /// Checks at the end of a run that the log agrees with all answers that were given.
+    /// Checks at the end of a run that the metadata log matches the responses to topic creations and deletions.
     pub fn end(&self, oracle: &Oracle) -> Verdict {
         let mut made: BTreeMap<TopicId, Arc<str>> = BTreeMap::new();
         for entries in 1..=oracle.len() {

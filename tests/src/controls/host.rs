@@ -1,5 +1,5 @@
-//! One node's control plane while it runs, and the state that survives a restart. Both the simulation of control planes
-//! and the simulation of a whole cluster use it.
+//! Hosts one simulated node's control plane, and keeps the state that survives a restart.
+//! Both the control plane simulation and the cluster simulation use this module.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,11 +29,13 @@ pub struct Host {
     pub stopping: bool,
     /// Number of entries of the metadata log that the node has applied. This survives a restart.
     pub applied: usize,
-    /// Whether the node has applied the whole log, so that the next append has to schedule a delivery.
+    /// Whether the node has applied the whole metadata log and is waiting for more.
+    /// If so, the next append must schedule the delivery of the new entry to this node.
     pub awaits_entry: bool,
     /// The shard that owns each of the node's partitions. This survives a restart.
     placements: BTreeMap<PartitionId, ShardId>,
-    /// The node's proposal to the metadata log whose outcome is not known yet, if any.
+    /// The id of the node's pending proposal to the metadata log, if any.
+    /// A proposal is pending until the node learns its outcome.
     pub proposal: Option<ProposalId>,
     /// The latest term of the metadata log that the node has heard of.
     term: u64,
@@ -41,7 +43,7 @@ pub struct Host {
     clean: Option<RegistrationEpoch>,
 }
 
-/// Something that happens to a control plane. The simulation decides when.
+/// An event that the simulation schedules for a node's control plane.
 #[derive(Debug)]
 pub enum Event {
     Input(Input),
@@ -52,11 +54,11 @@ pub enum Event {
         term: u64,
         leader: Option<NodeId>,
     },
-    /// The disk stores which shards own partitions.
+    /// Completes the disk write that persists ("keeps") changes to the partition-to-shard mapping.
     Keep(KeepId, Placements),
 }
 
-/// The settings of a control plane that depend on the simulation.
+/// The control plane settings that each simulation chooses when it starts a node.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub seed: u64,
@@ -121,7 +123,8 @@ impl Host {
         self.ready = false;
     }
 
-    /// Hands an input to the control plane, if the node is up. Returns the outputs. `clock` is the node's own.
+    /// Passes an input to the control plane and returns the outputs. Does nothing if the node is down.
+    /// `clock` is the current time on the node's local clock.
     pub fn handle(&mut self, clock: Instant, input: Input) -> Result<Vec<Output>, Violation> {
         let mut outputs = Vec::new();
         let Some(control) = &mut self.control else { return Ok(outputs) };
@@ -163,8 +166,8 @@ impl Host {
         Some(Input::Committed { revision, proposal: own, entry })
     }
 
-    /// Applies an event to the host. Returns the input for the control plane, or `None` for a leader of an outdated
-    /// term.
+    /// Applies an event to the host, and returns the resulting input for the control plane.
+    /// Returns `None` if the event is a leader announcement from an outdated term.
     pub fn on_event(&mut self, event: Event) -> Option<Input> {
         match event {
             Event::Input(input) => Some(input),

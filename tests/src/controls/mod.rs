@@ -1,11 +1,14 @@
-//! Simulates several control planes: real [`highwater::control::Control`]s over an oracle, which
-//! stands in for the metadata log, with fake shards that only apply what they are told. Nodes are
-//! killed, or fall behind and get snapshots. Proposals are lost, and the log changes its leader.
+//! Simulates the control planes of several nodes.
 //!
-//! - [`oracle`] is the metadata log: one order of entries, and the current leader
-//! - [`world`] drives the simulation; [`node`] is one node, whose control plane is on a [`host`]
-//! - [`partitions`] checks every partition after every command
-//! - [`checkers`] check images, leaders of partitions and answers against the log
+//! Each node runs a real [`highwater::control::Control`]. The metadata Raft log and the shards are fakes. The
+//! simulation kills nodes, drops proposals and changes the log's leader. It also makes nodes fall behind, so that they
+//! get snapshots.
+//!
+//! - [`oracle`] is the fake metadata log: a single list of entries, and the current leader.
+//! - [`world`] drives the simulation.
+//! - [`node`] is one simulated node, and [`host`] runs the node's control plane.
+//! - [`partitions`] checks every partition after every metadata command.
+//! - [`checkers`] checks metadata images, partition leaders and responses against the log.
 
 pub mod checkers;
 pub mod host;

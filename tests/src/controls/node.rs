@@ -31,17 +31,17 @@ pub struct Node {
     pub shards: [FakeShard; SHARDS as usize],
 }
 
-/// A fake shard, which only applies the messages in `told`, one by one.
+/// A stand-in for a shard. It stores no records, and only tracks the state that the control plane sends.
 #[derive(Debug, Default)]
 pub struct FakeShard {
     pub told: VecDeque<ToShard>,
     pub revision: Revision,
-    /// Assignments of the partitions that the shard owns in this
-    /// incarnation. `held` lists the partitions that it found on its disk.
+    /// The assignment of each partition that the shard currently owns. Empty after a restart.
     pub owned: BTreeMap<PartitionId, Assignment>,
-    /// The owned partitions that this node leads and that have followers.
+    /// The shard's partitions for which this node is the leader and has followers.
     pub followed: BTreeSet<PartitionId>,
     pub nodes: Vec<PeerNode>,
+    /// The partitions that the shard found on its disk when the node started.
     pub held: Vec<PartitionId>,
 }
 

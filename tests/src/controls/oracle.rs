@@ -77,7 +77,7 @@ impl Oracle {
         self.entries.push((entry, origin));
     }
 
-    /// Returns the entry that follows the first `after` entries, with its origin.
+    /// Returns the log entry at the zero-based index `after`, and the proposal that produced the entry, if any.
     pub fn entry(&self, after: usize) -> Option<&(Entry, Option<Origin>)> {
         self.entries.get(after)
     }

@@ -1,8 +1,7 @@
-//! Checks the invariants of partitions in the metadata: the state after every
-//! command, and the step from the state before it. See R1 and R25-R28 in kafka.md.
+//! Checks the partition invariants in the metadata after every command: rules R1 and R25-R28 in `shards/README.md`.
 //!
-//! The commands of one entry are checked one by one, because two valid steps may look invalid together. An example is
-//! a reassignment that completes, and a leader that is fenced right after it. How an image came about does not matter.
+//! A log entry may hold several commands. Each command is checked separately, because the rules apply to single
+//! transitions. The combined effect of two valid commands may appear to break a rule.
 
 use std::sync::Arc;
 
@@ -11,7 +10,7 @@ use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 
 use crate::checkers::{Verdict, broken};
 
-/// Checks the metadata image after a command, both alone and against the image before the command.
+/// Checks that the partitions in `new` are valid, and that their transitions from `old` are legal.
 pub fn check(old: &Image, new: &Image) -> Verdict {
     // An unchanged partition can only become invalid through a change of the nodes.
     let none = Image::default();

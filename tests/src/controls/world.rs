@@ -26,9 +26,9 @@ use crate::queue::Queue;
 use crate::rng::Rng;
 
 const NODES: usize = 3;
-/// Time with requests and faults. [`HEAL`] is the time to recover after
-/// it, which is longer than the longest request and every backoff.
+/// Duration of the first phase of a run, in which requests are sent and faults are injected.
 const WORK: Duration = Duration::from_secs(40);
+/// Time allowed for recovery after the faults end. Longer than any request timeout or backoff.
 const HEAL: Duration = Duration::from_secs(60);
 const REST_MAX: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -51,7 +51,7 @@ enum Event {
     Start {
         node: usize,
     },
-    /// Something happens to a node in one of its incarnations.
+    /// An event for one node: the node's index, its incarnation (start count), and the event.
     Node(usize, u32, ForNode),
 }
 
@@ -62,7 +62,7 @@ enum ForNode {
     ProposeIsr,
     /// The node gets the next entry of the metadata log, or a snapshot.
     Deliver,
-    /// A shard applies its next message.
+    /// A shard processes its next message from the control plane.
     Shard(ShardId),
     Timer,
 }
@@ -74,7 +74,7 @@ pub struct World {
     now: Instant,
     oracle: Oracle,
     nodes: Vec<Node>,
-    /// Open requests by number, each with the index of the node that got it and the node's incarnation.
+    /// Unanswered requests. Maps a request number to (receiving node's index, node's incarnation, request).
     asked: BTreeMap<u64, (usize, u32, Request)>,
     asked_next: u64,
     /// Number of partitions of a large topic.
@@ -398,8 +398,8 @@ impl World {
         self.input(node, Input::FromShard { shard, message: ToControl::Applied { revision } })
     }
 
-    /// Proposes another ISR for some of the partitions that the node leads.
-    /// During the recovery it proposes all eligible replicas for all of them.
+    /// Proposes random ISR changes for partitions that the node leads.
+    /// Once the faults have ended, always proposes an ISR of all eligible replicas.
     fn on_isr_proposal(&mut self, node: usize) -> Verdict {
         let (id, life) = (self.nodes[node].host.id, self.nodes[node].host.life);
         self.after(400, Event::Node(node, life, ForNode::ProposeIsr));
@@ -655,7 +655,8 @@ impl World {
         self.elect();
     }
 
-    /// Checks that everything has converged (I11), and that every answer was true.
+    /// Checks at the end of a run that the cluster has converged (invariant I11 in `shards/README.md`).
+    /// Also checks that every response agrees with the metadata log.
     fn end(&mut self) -> Verdict {
         let newest = self.oracle.newest();
         let late = |what: String| Err(broken("I11 liveness", what));

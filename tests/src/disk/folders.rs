@@ -14,8 +14,10 @@ use crate::rng::Rng;
 /// A file, which exists as long as a name or an operation in flight refers to it.
 pub(super) type Inode = Rc<RefCell<PageFile>>;
 
-/// A value whose latest changes may not be durable. For each such change, `older` has
-/// the change's number and the value before it. The first value in `older` is durable.
+/// A value, plus the earlier versions to which a power loss may revert it.
+///
+/// `older` starts with the durable version. Each version is tagged with the sequence number of the change that
+/// replaced it.
 #[derive(Debug)]
 struct Unsynced<T> {
     now: T,
@@ -57,7 +59,8 @@ impl Folders {
         self.names.get(&file)?.now.as_ref()
     }
 
-    /// Returns the file with this name. Creates the file and its folder if they are missing.
+    /// Returns the inode of `file`. Creates the file and its partition's folder if they are missing.
+    /// A creation stays unsynced until a sync covers the sequence number `number`.
     pub(super) fn make(&mut self, file: FileName, partition: PartitionId, number: u64) -> Inode {
         let folder = self.folders.entry(partition).or_insert_with(|| Unsynced::new(false));
         if !folder.now {
@@ -136,7 +139,7 @@ impl Folders {
         });
     }
 
-    /// Forgets the partition's file names whose removal is durable, and its folder if the removal of that is durable.
+    /// Drops the bookkeeping for a partition's removed files and folder, if the removal is durable.
     fn forget(&mut self, partition: PartitionId) {
         let gone: Vec<FileName> = ranges(partition)
             .into_iter()

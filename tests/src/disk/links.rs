@@ -1,5 +1,6 @@
-//! Adopted journal files: those that became segments through a hard link in a partition's folder. A power loss keeps or
-//! loses each unsynced name independently.
+//! Simulates *adoption*: a journal file becomes a segment by being hard-linked into a partition's folder.
+//!
+//! The file then has two names. A power loss keeps or loses each unsynced name independently.
 
 use std::rc::Rc;
 
@@ -9,8 +10,8 @@ use super::sectors::Shared;
 use super::{InFlight, SimDisk};
 
 impl SimDisk {
-    /// Returns one file number for each hard link to `file` in a partition's folder: the number that the journal file
-    /// had when the link was made.
+    /// Finds the segments that are hard links to the journal file `file`.
+    /// Returns, for each link, the number that the journal file had when linked. Reusing a file changes its number.
     fn links_of(&self, file: &Shared) -> Vec<FileNo> {
         if Rc::strong_count(file) == 1 {
             return Vec::new();
@@ -19,7 +20,7 @@ impl SimDisk {
         links.filter(|(_, linked)| Rc::ptr_eq(linked, file)).map(|(number, _)| number).collect()
     }
 
-    /// Returns the size of the journal files that are not also segments, in bytes.
+    /// Returns the total size of the journal files in bytes, excluding files that are hard-linked as segments.
     pub fn journal_only_bytes(&self) -> u64 {
         self.journals
             .values()
@@ -32,8 +33,10 @@ impl SimDisk {
         self.journals.get(&file).is_some_and(|shared| !self.links_of(shared).is_empty())
     }
 
-    /// Refuses a write to a journal file that was adopted as a segment. A power loss may restore a segment's link after
-    /// the file was returned to the journal and recycled. Such a link is ignored, because no log needs it.
+    /// Fails if the journal file is hard-linked as a segment, because such a file must not be written.
+    ///
+    /// Reusing a journal file gives it a new number. Links made under an old number are ignored: a power loss can
+    /// restore them, but no log needs them.
     pub(super) fn check_not_adopted(&self, file: FileNo) -> Result<(), String> {
         if self.adopted.contains(&file)
             || (!self.is_rotten && self.links_of(self.journal(file)?).contains(&file))

@@ -56,7 +56,8 @@ pub struct DiskFaults {
     pub copies_on_write: bool,
     /// Whether the next write, truncation or sync fails, whichever comes first.
     pub fail_next_write: bool,
-    /// Whether the next operation that syncs a file or a folder fails. This may also be a write or a new checkpoint.
+    /// Whether the next sync of a file or folder fails.
+    /// A synchronous write and a checkpoint replacement also count as syncs.
     pub fail_next_sync: bool,
     /// Whether the next read, load or folder listing fails, whichever comes first.
     pub fail_next_read: bool,
@@ -126,7 +127,7 @@ enum InFlight {
         position: u64,
         len: u32,
     },
-    /// A sync or a read of a segment or an index that does not exist.
+    /// A sync or read whose target file does not exist. The target is a segment or an index.
     Missing {
         is_sync: bool,
     },
@@ -160,9 +161,12 @@ pub struct SimDisk {
     config: DiskConfig,
     pub faults: DiskFaults,
     journals: BTreeMap<FileNo, Shared>,
-    /// Journal files that the running process has hard-linked as segments and has not returned to the journal.
+    /// Journal files that are read-only because the running process has hard-linked them as segments.
+    /// A file leaves this set when its segment is removed and the journal reuses the file.
     adopted: BTreeSet<FileNo>,
-    /// Whether a bit of the journal has flipped. Recovery may then continue in the unused end of an adopted file.
+    /// Whether a bit flip was injected into a journal file.
+    /// If so, the disk permits writes to journal files that were hard-linked as segments before the last restart.
+    /// The reason is that recovery may then continue the journal in the unused end of such a file.
     is_rotten: bool,
     /// Removed journal files, each with the number of the change that removed
     /// it. Until their folder is synced, a power loss may restore them.
@@ -422,8 +426,9 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Completes an operation that was submitted, and returns its result. A crash
-    /// ends all submitted operations, so these must not be completed afterwards.
+    /// Completes a submitted operation and returns its result.
+    ///
+    /// Panics if `op` is not in flight. A crash cancels all operations in flight.
     pub fn complete(&mut self, op: OpNo) -> DiskEvent {
         let flying = self.in_flight.remove(&op).expect("the world completes each operation once");
         match flying {
@@ -580,8 +585,8 @@ impl SimDisk {
         self.removed.retain(|_, (number, _)| *number > asked);
     }
 
-    /// Applies a sync of the folder of journal files, in which `file`
-    /// is new. The sync covers all changes up to number `asked`.
+    /// Simulates the sync of the journal folder that follows the creation of `file`.
+    /// The sync also makes earlier file removals durable. `asked` is the sequence number of the last change it covers.
     fn sync_journals(&mut self, file: FileNo, asked: u64) {
         self.removed.retain(|&no, (number, _)| *number > asked && no != file);
     }
@@ -712,8 +717,8 @@ impl SimDisk {
         true
     }
 
-    /// Flips one bit of a random segment or index that `which` selects, and returns
-    /// the file and the position. Returns `None` if all of them are empty.
+    /// Flips one bit in a random segment or index file. Only non-empty files that pass the filter `which` are eligible.
+    /// Returns the file and the byte position, or `None` if no file is eligible.
     pub fn rot_file(&mut self, which: impl Fn(FileName) -> bool) -> Option<(FileName, u64)> {
         let files = self.folders.files().filter(|(file, inode)| which(*file) && inode.borrow().len() > 0);
         let files: Vec<FileName> = files.map(|(file, _)| file).collect();

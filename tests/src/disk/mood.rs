@@ -2,8 +2,10 @@
 
 use crate::rng::Rng;
 
-/// Chances, in thousandths, that a crash keeps a piece of data that is not durable, or tears it: mixes it with the
-/// older content. They are drawn once for each crash, so that some crashes lose everything and others very little.
+/// The probabilities, in thousandths, that decide what one crash does to unsynced data.
+///
+/// Each piece of data is kept, lost, or torn (mixed with the older content).
+/// Every crash draws new probabilities, so some crashes lose everything and others very little.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Mood {
     keep: u32,
@@ -24,14 +26,14 @@ impl Mood {
         rng.chance(self.keep)
     }
 
-    /// Whether a piece that was not kept is torn instead of lost.
+    /// Picks at random how a crash damages unsynced data: `true` means torn, `false` means lost entirely.
     pub(super) fn tears(self, rng: &mut Rng) -> bool {
         rng.chance(self.tear)
     }
 }
 
-/// Replaces a part of `old` by the same part of `new`: the head, the
-/// tail, or some pieces of 512 bytes. Both have the same length.
+/// Simulates a torn write by copying only part of `new` over `old`.
+/// The part is a prefix, a suffix, or random 512-byte blocks. The two slices must have the same length.
 pub(super) fn tear(rng: &mut Rng, old: &mut [u8], new: &[u8]) {
     assert_eq!(old.len(), new.len(), "two contents of one piece");
     match rng.below(3) {

@@ -1,8 +1,6 @@
-//! A segment or an index of the simulated disk: bytes of any length in a kernel's page cache.
+//! A segment or index file of the simulated disk, written through a simulated page cache.
 //!
-//! It keeps the visible bytes, and the older contents of each page that is not durable:
-//! a power loss may restore any of them. Written bytes are copied once. An append copies
-//! hardly any older content, since the pages that it fills were empty.
+//! Each unsynced page keeps its older versions, because a power loss may restore any of them.
 
 use std::collections::BTreeMap;
 
@@ -21,21 +19,22 @@ pub(super) struct PageFile {
     /// The content that readers see.
     data: Vec<u8>,
     dirty: BTreeMap<usize, Dirty>,
-    /// Older lengths of the file, each with the number of the change that replaced it; the first one is durable.
+    /// The file's earlier lengths, starting with the durable length.
+    /// Each length is tagged with the sequence number of the change that replaced it.
     lens: Vec<(u64, usize)>,
-    /// The latest requested sync covers all changes up to the one with this number.
+    /// The latest sync request covers all changes up to this sequence number.
     barrier: u64,
-    /// For a segment that is a hard link to a journal file: that file's number when it was linked, and the file, which
-    /// holds the content.
+    /// Set if this segment is a hard link to a journal file. Holds the journal file's number when linked, and its data.
     pub(super) link: Option<(FileNo, Shared)>,
 }
 
 /// A page whose visible content is not durable.
 #[derive(Debug, Default)]
 struct Dirty {
-    /// Older contents of the page, each with the number of the change that replaced it; the
-    /// first one is durable. Bytes beyond the end of the file are left out. Of several
-    /// changes with no sync requested between them, only the first adds an entry.
+    /// The page's earlier versions, starting with the durable version. A version may be shorter than a full page.
+    /// Each version is tagged with the sequence number of the change that replaced it.
+    ///
+    /// At most one version is saved between two sync requests.
     older: Vec<(u64, Bytes)>,
     /// Whether a sync of the page has failed. The kernel then treats
     /// the page as clean, and only another write makes it dirty again.
@@ -56,7 +55,8 @@ impl PageFile {
         Bytes::copy_from_slice(&self.data[start..end])
     }
 
-    /// Writes the first `take` bytes of `parts` at `position`. `number` is the number of this change.
+    /// Writes the first `take` bytes of `parts` at `position`.
+    /// The write stays unsynced until a sync covers the sequence number `number`.
     pub(super) fn write(&mut self, position: usize, parts: &[Bytes], take: usize, number: u64) {
         if take == 0 {
             return;
@@ -85,7 +85,8 @@ impl PageFile {
         self.data.truncate(len);
     }
 
-    /// Saves the contents of the pages in a range before they change.
+    /// Adds the pages in the byte range `start..end` to the undo history, so that a power loss can restore them.
+    /// `number` is the sequence number of the change that is about to modify the pages.
     fn touch(&mut self, start: usize, end: usize, number: u64) {
         for page in start / PAGE..end.div_ceil(PAGE) {
             let dirty = self.dirty.entry(page).or_default();
@@ -96,7 +97,7 @@ impl PageFile {
         }
     }
 
-    /// Called when a sync is requested. It covers all changes up to the one with this `number`.
+    /// Records that a sync was requested. The sync will cover all changes with a sequence number up to `number`.
     pub(super) fn ask_sync(&mut self, number: u64) {
         self.barrier = number;
     }

@@ -11,7 +11,7 @@ use highwater_shards::log::disk::SECTOR;
 use super::mood::{Mood, tear};
 use crate::rng::Rng;
 
-/// A version of a sector that a power loss may undo.
+/// The new content of a sector from one unsynced write. A power loss may discard this content.
 #[derive(Debug)]
 struct Version {
     number: u64,
@@ -25,7 +25,7 @@ pub(super) type Shared = Rc<RefCell<SectorFile>>;
 #[derive(Debug)]
 pub(super) struct SectorFile {
     durable: Vec<Bytes>,
-    /// Versions newer than the durable one, in the order in which their writes completed.
+    /// The unsynced writes to each sector, by sector index. Each list is in order of completion.
     unsynced: BTreeMap<usize, Vec<Version>>,
 }
 
@@ -48,7 +48,8 @@ impl SectorFile {
         self.unsynced.remove(&at);
     }
 
-    /// Replaces a sector with version `number`, which a power loss may undo until it is synced.
+    /// Writes `new` to sector `at` without syncing, so a power loss may undo the write.
+    /// `number` is the write's sequence number.
     pub(super) fn write(&mut self, at: usize, new: Bytes, number: u64) {
         self.unsynced.entry(at).or_default().push(Version { number, data: new });
     }

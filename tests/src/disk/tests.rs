@@ -1,5 +1,5 @@
-//! Tests each promise of the simulated disk both ways: every allowed
-//! outcome occurs for some seed, and no other ever does.
+//! Tests the simulated disk's guarantees over many seeds.
+//! Every allowed outcome must occur at least once, and forbidden outcomes must never occur.
 
 use highwater_shards::ids::{Offset, PartitionIndex, TopicId};
 use highwater_shards::log::disk::SegmentName;
@@ -43,7 +43,8 @@ fn first_byte(disk: &mut SimDisk, at: u64) -> u8 {
     }
 }
 
-/// Returns the distinct first bytes of a sector after a crash, over many seeds.
+/// Returns the distinct values that the first byte of sector `at` can have after a crash.
+/// For each of many seeds, runs `act` on a new disk and then crashes the disk.
 fn outcomes(at: u64, crash: Crash, act: impl Fn(&mut SimDisk)) -> Vec<u8> {
     let mut seen: Vec<u8> = (0..200)
         .map(|seed| {
@@ -202,7 +203,8 @@ fn journals(d: &mut SimDisk) -> Vec<u64> {
     }
 }
 
-/// Returns the distinct results of `look` after a crash, over many seeds.
+/// Runs `act` on a new disk, crashes the disk, and inspects it with `look`.
+/// Repeats this for many seeds, and returns the distinct results of `look`.
 fn seen<T: Ord>(crash: Crash, act: impl Fn(&mut SimDisk), look: impl Fn(&mut SimDisk) -> T) -> Vec<T> {
     let mut all: Vec<T> = (0..400)
         .map(|seed| {
@@ -217,8 +219,8 @@ fn seen<T: Ord>(crash: Crash, act: impl Fn(&mut SimDisk), look: impl Fn(&mut Sim
     all
 }
 
-/// Returns a function that finds the distinct byte values in a range
-/// of segment 0. Beyond the end of the segment there are none.
+/// Returns a closure that reads `range` of segment 0 and returns the distinct byte values.
+/// Any part of the range beyond the end of the segment is ignored.
 fn bytes_at(range: Range<usize>) -> impl Fn(&mut SimDisk) -> Vec<u8> {
     move |d| {
         let all = content(d, 0).expect("its name is durable");

@@ -164,7 +164,8 @@ impl World {
         Recipe { base: p.history.now.end, epoch: p.epoch, stamp, records }
     }
 
-    /// Checks that every log accepts a batch when there is neither a fault nor other work.
+    /// Appends one batch to each log, and fails if a batch is refused.
+    /// Call this only while the storage is idle and no fault is active.
     pub fn take_one_each(&mut self) -> Verdict {
         for i in 0..self.partitions.len() {
             let before = self.counts.refused;
@@ -181,8 +182,8 @@ impl World {
         Ok(())
     }
 
-    /// Appends many small batches, each in a chunk of its own. Together they take twice
-    /// the space that the journal may use. No batch may be refused for more than a minute.
+    /// Fills the journal twice over with tiny batches, each in a separate write.
+    /// Fails if the log keeps refusing a batch for more than a minute.
     pub fn fill(&mut self) -> Verdict {
         let chunks = self.storage_config.journal_bytes_max / 4096 * 2;
         let mut waits = 0;
@@ -294,8 +295,8 @@ impl World {
         Ok(())
     }
 
-    /// Handles the log's reply to an append, a truncation or a new log start. Returns the
-    /// journal marker of the new entry, or `None` if it was refused for a valid reason.
+    /// Checks the result of a log operation: append, truncate, or advance the start offset.
+    /// Returns the operation's position in the journal, or `None` if the log had a valid reason to refuse.
     fn accepted(&mut self, said: Result<Marker, AppendRefused>) -> Result<Option<u64>, Violation> {
         let fail = |what: String| Err(broken("append", what));
         match said {
@@ -384,8 +385,8 @@ impl World {
         Ok(true)
     }
 
-    /// Moves the start of a log forward to where the model has it. This is needed after a rebuild
-    /// from segments, which may restore deleted records. Returns whether the log accepted it.
+    /// Advances a log's start offset to the value that the test expects. Returns whether the log accepted the change.
+    /// Needed after a rebuild from segments, which may restore deleted records.
     fn catch_up_start(&mut self, i: usize) -> Result<bool, Violation> {
         let start = self.partitions[i].history.now.start;
         let is_done = self.advance_to(i, start)?;

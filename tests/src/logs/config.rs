@@ -1,5 +1,5 @@
-//! The configuration of a run of one shard's log, drawn from its
-//! seed. Its limits are small, so that each is reached often.
+//! Settings for the simulation of one shard's log, derived from the seed.
+//! The limits are small, so that runs reach them often.
 
 use std::time::Duration;
 
@@ -49,13 +49,13 @@ pub struct Config {
     pub seed: u64,
     pub partitions: u64,
     pub lives: u32,
-    /// Number of actions of each incarnation.
+    /// Number of random actions (appends, reads, faults and so on) after each start of the shard.
     pub actions: u64,
     pub disk: DiskConfig,
     pub weights: Weights,
     pub batch_bytes_max: u32,
     pub keys: u32,
-    /// Usual maximum of a value's length, in bytes.
+    /// Maximum length of a record's value, in bytes. Batches that are deliberately made large ignore this limit.
     pub value_max: u32,
     /// Chance, in thousandths, that a log is compacted.
     pub compacted: u32,
@@ -65,19 +65,21 @@ pub struct Config {
     pub jump: Duration,
     /// Chance, in thousandths, that a crash is a power loss and not a killed process.
     pub power: u32,
-    /// Chance, in thousandths, that an incarnation ends with a stop and not with a crash.
+    /// Chance, in thousandths, that the shard shuts down cleanly instead of crashing.
     pub stops: u32,
     /// Chance, in thousandths, that the checkpoint is missing or damaged at a start.
     pub lost_checkpoints: u32,
     /// Chance, in thousandths, that a read of a segment returns a wrong bit.
     pub wrong_reads: u32,
-    /// Whether a bit of a file flips before the last start.
+    /// Whether the run ends by corrupting a file (flipping one bit) and then restarting the shard.
     pub rots: bool,
-    /// Whether many small batches are appended near the end of the
-    /// run. They need twice the space that the journal may use.
+    /// Whether the run tests that journal space is reclaimed.
+    /// Near its end, such a run fills the journal twice over with small batches.
     pub fills: bool,
-    /// Whether most batches are large and go to few logs with the same settings, so that journal files are adopted.
-    /// Such runs also truncate committed records, as after an unclean election.
+    /// Whether this is a bulk run: mostly large batches go to a few logs, which mostly share the same settings.
+    ///
+    /// Bulk runs exercise the shortcut that hard-links a whole journal file as a segment.
+    /// They also truncate committed records, as after an unclean election.
     pub is_bulk: bool,
     /// What the monotonic clock reads when the run begins: how long the host has been up.
     pub uptime: Duration,

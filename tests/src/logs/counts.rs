@@ -20,7 +20,7 @@ counts! {
     starts,
     drops,
     refused,
-    /// Appends whose answers had to wait, because the log's backlog was above its limit.
+    /// Number of appends made while the log's unflushed backlog exceeded its limit, which delays acknowledgements.
     held,
     throttled,
     moves,

@@ -1,4 +1,5 @@
-//! Describes the log's disk operations for the printed trace, hashes them for the hash of the run, and counts them.
+//! Formats, hashes and counts the log's disk operations.
+//! The text goes into the printed trace, and the hashes go into the run's fingerprint.
 
 use highwater_shards::log::disk::{DiskEvent, DiskOp, FileName};
 use xxhash_rust::xxh3::xxh3_64;

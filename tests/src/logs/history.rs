@@ -34,15 +34,16 @@ pub enum What {
 
 #[derive(Clone, Debug)]
 struct Entry {
-    /// The entry's marker in the journal. The marker of a log's deletion is not known, so a deletion has the marker of
-    /// the last entry before it. `marker_max` is the marker at which the entry is certainly durable.
+    /// The entry's position in the journal (a chunk sequence number).
+    /// The exact position of a log deletion is unknown, so a deletion uses the position of the preceding entry.
     marker: u64,
+    /// Upper bound for the entry's position in the journal. `None` if not yet known.
     marker_max: Option<u64>,
     what: What,
 }
 
-/// A summary of a log's history: the number of all batches and truncations since the log was created, and
-/// a running hash over them. Changes of the log start are left out, since retention makes some on its own.
+/// A fingerprint of all appends and truncations since a log was created.
+/// The fingerprint ignores the log start offset, which retention can move without the test's involvement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Known {
     pub count: u32,
@@ -92,10 +93,10 @@ pub struct State {
     /// The log start offset; `start <= end`.
     pub start: u64,
     pub end: u64,
-    /// The batches of the log. The first one holds `start`.
+    /// The batches of the log, in offset order. The first batch contains the log start offset.
     pub batches: VecDeque<Rc<Batch>>,
     pub known: Known,
-    /// Number of logs of this partition that were deleted before this one.
+    /// How many times the partition's log has been deleted. Each deletion is followed by a new, empty log.
     pub drops: u32,
     /// Each leader epoch with the offset at which it began.
     pub epochs: Vec<(u32, u64)>,
@@ -142,7 +143,8 @@ impl State {
         self.batches.partition_point(|b| b.end <= offset)
     }
 
-    /// Returns the last end of a batch at or before `offset`, or the start of the log.
+    /// Returns the last batch boundary at or before `offset`.
+    /// For batches 0..5 and 5..9, offset 7 gives 5. Within the first batch, the result is the log start offset.
     pub fn boundary(&self, offset: u64) -> u64 {
         let i = self.batches.partition_point(|b| b.end <= offset);
         if i == 0 { self.start } else { self.batches[i - 1].end }
@@ -178,19 +180,21 @@ pub struct Outline {
     pub drops: u32,
 }
 
-/// A new log start that retention has set. Its entry in the journal comes
-/// before the next entry that the log accepts, whose marker is `marker`.
+/// A new log start offset, set by retention.
+///
+/// The test is not told the change's position in the journal.
+/// `marker` is an upper bound: the position of the next entry that the log accepts.
 #[derive(Clone, Copy, Debug)]
 struct Retained {
     start: u64,
     marker: Option<u64>,
-    /// Number of earlier logs of the partition that were deleted. It identifies the log that `start` belongs to.
+    /// The generation of the log to which this start offset belongs. Each deletion of the log starts a new generation.
     drops: u32,
 }
 
 #[derive(Debug, Default)]
 pub struct History {
-    /// The state that no crash can undo.
+    /// The durable state of the log, which survives any crash.
     settled: State,
     /// Entries that are not durable yet, oldest first. A crash may undo any number of them, beginning with the last.
     pending: VecDeque<Entry>,
@@ -200,14 +204,17 @@ pub struct History {
 }
 
 impl History {
-    /// Adds an entry that the log accepted. Markers never decrease from one entry to the next.
+    /// Adds an entry that the log accepted.
+    /// `marker` is the entry's position in the journal, and never decreases between calls.
     pub fn push(&mut self, marker: u64, what: What) {
         self.now.apply(&what);
         self.pending.push_back(Entry { marker, marker_max: Some(marker), what });
     }
 
-    /// Adds the deletion of the log. Its exact journal marker is not known: it is
-    /// at least `after`, and at most that of the next entry that any log accepts.
+    /// Records the deletion of the log.
+    ///
+    /// The deletion's exact position in the journal is unknown. `after` is an inclusive lower bound.
+    /// The next entry of any log supplies the upper bound.
     pub fn drop_after(&mut self, after: u64) {
         self.now.apply(&What::Dropped);
         self.pending.push_back(Entry { marker: after, marker_max: None, what: What::Dropped });
@@ -220,8 +227,8 @@ impl History {
         self.retained.push_back(Retained { start, marker: None, drops: self.now.drops });
     }
 
-    /// Called when any log has accepted an entry with this `marker`.
-    /// Earlier entries without an exact marker are durable once this one is.
+    /// Notes that the journal, which all logs share, has accepted an entry at position `marker`.
+    /// Earlier log deletions and retention changes have no exact position, so they take `marker` as their upper bound.
     pub fn bound(&mut self, marker: u64) {
         for entry in self.pending.iter_mut().rev() {
             if entry.marker_max.is_some() {
@@ -266,21 +273,25 @@ impl History {
         self.now.batches.get(i).is_some_and(|b| Rc::ptr_eq(b, batch))
     }
 
-    /// Returns the markers of the entries that are not durable yet.
+    /// Returns the journal positions of the entries that are not durable yet.
     pub fn markers(&self) -> impl Iterator<Item = u64> {
         self.pending.iter().flat_map(|e| e.marker_max.into_iter().chain([e.marker]))
     }
 
-    /// Returns the pending entries that survive a crash which keeps the journal up to the marker `cut`. The exact
-    /// marker of a log's deletion is unknown. If it may lie on either side of `cut`, `with_drop` says whether the
-    /// deletion survives.
+    /// Returns the pending entries that survive if a crash cuts the journal after position `cut`.
+    ///
+    /// A log deletion has no exact position, so it may lie on either side of the cut.
+    /// Such a deletion survives if `with_drop` is true.
     fn kept(&self, cut: u64, with_drop: bool) -> impl Iterator<Item = &Entry> {
         self.pending
             .iter()
             .take_while(move |e| e.marker_max.is_some_and(|m| m <= cut) || with_drop && e.marker <= cut)
     }
 
-    /// Returns the state of the log, without its batches, after a crash that kept the journal up to the marker `cut`.
+    /// Returns a summary of the log's state if a crash cuts the journal after position `cut`.
+    ///
+    /// The test only knows a range for the position of a log deletion.
+    /// If the range spans the cut, the deletion survives if `with_drop` is true.
     pub fn outline(&self, cut: u64, with_drop: bool) -> Outline {
         let s = &self.settled;
         let mut o = Outline { exists: s.exists, start: s.start, end: s.end, known: s.known, drops: s.drops };
@@ -305,8 +316,9 @@ impl History {
         o
     }
 
-    /// Returns the log starts that retention has set and that a crash may keep or undo.
-    /// `drops` selects one of the partition's successive logs, see [`State::drops`].
+    /// Returns the start offsets that retention has set but that are not durable yet.
+    ///
+    /// `drops` selects the log's generation, which grows with each deletion of the log; see [`State::drops`].
     pub fn open_starts(&self, drops: u32) -> impl Iterator<Item = u64> {
         self.retained.iter().filter(move |r| r.drops == drops).map(|r| r.start)
     }
@@ -319,9 +331,12 @@ impl History {
         state
     }
 
-    /// Handles a crash after which a deleted log is gone, although the deletion may be missing from the journal. If no
-    /// entry was accepted after the deletion, only the checkpoint may record it. Losing the checkpoint would then bring
-    /// the log back, so the deletion stays pending. Returns `false` if there is no such deletion.
+    /// Handles a crash right after a log deletion, when the checkpoint has the deletion but the journal might not.
+    /// `cut` is the last journal position that survived.
+    ///
+    /// The log counts as deleted. The deletion stays pending, because losing the checkpoint would bring the log back.
+    ///
+    /// Returns `false`, and changes nothing, if this case does not apply.
     pub fn settle_dropped(&mut self, cut: u64) -> bool {
         let told = self.kept(cut, false).count();
         let open: VecDeque<Entry> = self.kept(cut, true).skip(told).cloned().collect();

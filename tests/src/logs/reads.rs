@@ -1,4 +1,4 @@
-//! Reads from the log: random ones, and those of a whole log to compare it with the model.
+//! Issues reads to the log under test: reads at random offsets, and full scans that compare a log with the model.
 
 use bytes::Bytes;
 use highwater_shards::ids::Offset;
@@ -23,7 +23,8 @@ pub enum Reading {
         timestamp_ms: i64,
         asked: Asked,
     },
-    /// One of the reads by which a whole log is compared with the model. `answer` is `None` until it arrives.
+    /// A read that is part of a full scan after recovery, which checks a log against its expected content.
+    /// `answer` is `None` until the result arrives.
     Whole {
         answer: Option<Result<Vec<Bytes>, ReadFault>>,
     },
@@ -183,8 +184,9 @@ impl World {
         }
     }
 
-    /// Reads the first batches between the offsets `from` and `end`, and waits for the answer. Returns
-    /// `None` if the process ended meanwhile, or if an injected fault explains that the read failed.
+    /// Issues one read of the offsets `from..end` with a random byte limit, and waits for the batches.
+    ///
+    /// Returns `None` if the simulated process crashes during the read, or if the read fails after an injected fault.
     pub fn read_once(&mut self, slot: Slot, from: u64, end: u64) -> Result<Option<Vec<Bytes>>, Violation> {
         let bytes_max = *self.dice.read.pick(&[1, 3000, 30_000, 1_000_000]);
         let wanted = ReadRequest {
@@ -228,8 +230,9 @@ impl World {
         }
     }
 
-    /// Reads all batches from `from` to `end`. Returns `None` if the process
-    /// ended meanwhile, or if an injected fault explains that a read failed.
+    /// Reads all batches in the offset range `from..end`.
+    ///
+    /// Returns `None` if the simulated process crashes meanwhile, or if a read fails after an injected fault.
     pub fn read_all(&mut self, slot: Slot, from: u64, end: u64) -> Result<Option<Vec<Bytes>>, Violation> {
         assert_eq!(self.phase, Phase::Comparing, "nothing else reads now");
         let mut all = Vec::new();

@@ -6,7 +6,7 @@ use highwater_shards::log::disk::{DiskEvent, DiskOp, FileName};
 pub enum Sabotage {
     /// The log is told that syncs of folders are done, but they never happen.
     NoFolderSyncs,
-    /// The log is told immediately that the sync of a segment is done, but it happens much later.
+    /// Segment syncs report success immediately, but take effect much later.
     LateSegmentSyncs,
     /// The log is told that syncs of segments are done, but they never happen.
     NoSegmentSyncs,
@@ -14,16 +14,16 @@ pub enum Sabotage {
     EarlyWrites,
     /// The log is told that a new journal file is ready before it exists.
     EarlyPrepares,
-    /// The log is told that a recycled journal file is ready before it has its new name.
+    /// The disk reports success too early when it renames an old journal file for reuse.
     EarlyRecycles,
     /// The log is told that truncations of segments are done, but they never happen.
     LostCuts,
     /// The log is told that writes to segments are done, but some of them never happen.
     LostPuts,
-    /// The log is told that the checkpoint was replaced, but it stays as it was.
+    /// Replacing the checkpoint file is reported as complete, but the old checkpoint stays on the disk.
     LostCheckpoints,
-    /// The log is told that the segments written by compaction are synced, but they are not. They still replace
-    /// segments that were synced.
+    /// Syncs of compaction's output segments report success, but never happen.
+    /// Compaction therefore replaces durable segments with unsynced ones.
     NoCompactionSyncs,
 }
 
@@ -45,11 +45,12 @@ impl Sabotage {
 /// What happens to a disk operation of the log.
 #[derive(Debug)]
 pub enum Fate {
-    /// The disk carries out the operation.
+    /// The operation goes to the disk unchanged.
     Done(DiskOp),
-    /// The log is told immediately that the operation is done. The disk carries it out later, without another event.
+    /// The log gets this completion event immediately. The disk executes the operation later, and the real
+    /// completion event is discarded.
     Early(DiskEvent, DiskOp),
-    /// The log is told that the operation is done, and nothing happens.
+    /// The log gets this completion event, but the disk never executes the operation.
     Lost(DiskEvent),
 }
 

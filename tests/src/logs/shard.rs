@@ -1,5 +1,5 @@
-//! Plays the part of the shard that owns the log. It provides the
-//! replication state for checkpoints, and keeps what recovery tells it.
+//! A stand-in for the shard that owns the log.
+//! The stand-in supplies replication state for checkpoints, and records the state that recovery restores.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -17,11 +17,12 @@ use crate::checkers::{Verdict, broken};
 
 const NAME: &str = "noted";
 
-/// Id of a producer that does not exist. Its only batch in a checkpoint holds a
-/// summary of the log's history ([`Known`]), so that recovery returns the summary.
+/// The id of a fake producer whose state carries test data through checkpoints.
+///
+/// The test data is the fingerprint of the log's history ([`Known`]). Recovery restores it like any producer's state.
 const COUNTER: u64 = 1 << 60;
 
-/// What recovery told the shard about one log: first the state in the checkpoint, then the entries of the journal.
+/// The state of one log as the shard rebuilds it during recovery, from the checkpoint and the replayed journal entries.
 #[derive(Clone, Debug, Default)]
 pub struct Heard {
     pub is_restored: bool,
@@ -35,12 +36,14 @@ pub struct Heard {
     pub high_watermark: u64,
 }
 
-/// Hashes of all replication states that were written to checkpoints, each
-/// with the index of the partition and the hash of the log's history.
+/// Fingerprints of all log states that were written to checkpoints. Each tuple holds, in this order:
+/// - the index of the partition
+/// - the hash of the log's history of appends and truncations
+/// - the hash of the high watermark, the leader epochs and the producer states
 pub type Digests = BTreeSet<(usize, Known64, u64)>;
 type Known64 = u64;
 
-/// Provides the replication state of each log to the storage, as a shard does; see [`Noted`].
+/// Gives the storage each log's high watermark, leader epochs and producer state, by implementing [`Noted`].
 pub struct View<'a> {
     pub partitions: &'a [Partition],
     pub is_recovered: bool,
@@ -93,8 +96,10 @@ fn digest(state: &LogState) -> u64 {
 }
 
 impl Heard {
-    /// Takes over the state of a log from the checkpoint, and checks it. `fresh`
-    /// becomes the hash of the log's history if the checkpoint has none.
+    /// Loads the recovered state of partition `i`, and checks that the test supplied this state for a checkpoint.
+    ///
+    /// - `digests`: hashes of all states that the test has supplied
+    /// - `fresh`: the history hash to start from if the state has none; a new log keeps an empty history instead
     pub fn restored(&mut self, i: usize, state: &LogState, fresh: u64, digests: &Digests) -> Verdict {
         if self.is_restored || self.is_replayed {
             return Err(broken(NAME, format!("{}: restored twice, or after an entry", state.partition)));

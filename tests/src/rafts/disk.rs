@@ -1,8 +1,11 @@
-//! The disk of one node of the group: a folder with the database of the log and the files of snapshots.
+//! The simulated disk of one Raft node: a directory that holds the log database and the snapshot files.
 //!
-//! The power can be lost at any operation. Synced data survives. Any sector of an unsynced write
-//! may survive, and so may the first few changes of names since the folder was synced. Each
-//! incarnation of the node has a handle of its own, which fails once the power is lost.
+//! Power can fail at any disk operation. After a power loss:
+//! - Synced data survives.
+//! - Each sector of an unsynced write may or may not survive.
+//! - Of the creates, renames and removes since the last directory sync, a random prefix survives.
+//!
+//! Each boot of the node gets a new handle to the disk. After a power loss, all operations on the old handle fail.
 
 #![expect(clippy::disallowed_types, reason = "a file of redb has to be shareable between threads")]
 
@@ -20,23 +23,23 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::rng::Rng;
 
 const SECTOR: usize = 512;
-/// A database's write-ahead file takes this many bytes of records before the database
-/// itself is flushed. The limit is so small that a run has many such flushes.
+/// The Raft log database flushes its main file each time this many bytes have gone to its write-ahead file.
+/// The value is small, so that every run has many flushes.
 const ROUND_BYTES: u64 = 256 * 1024;
 const JOURNAL_BYTES: u64 = 8 * BLOCK as u64;
 /// Alignment of direct writes, in bytes.
 const BLOCK: usize = 4096;
 
-/// Syncs that the disk reports as done and does not do.
+/// Selects which kinds of sync the disk skips while still reporting success.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Lies {
-    /// Whether syncs of files do nothing. The next honest sync of a file makes up for them.
+    /// Whether file syncs are skipped. After this flag is cleared, a file's next sync also persists the skipped writes.
     pub files: bool,
     /// Whether syncs of the folder do nothing.
     pub folder: bool,
 }
 
-/// A handle to a node's disk, which works for one incarnation of the node.
+/// A handle to a node's disk. The handle stops working when the node loses power.
 #[derive(Clone)]
 pub struct Disk {
     state: Arc<Mutex<State>>,
@@ -44,7 +47,7 @@ pub struct Disk {
 }
 
 struct State {
-    /// The node's current incarnation. Only its handles work.
+    /// Number of times that the disk was powered on. A disk handle from an earlier power-on fails all operations.
     life: u64,
     powered: bool,
     files: BTreeMap<u64, Data>,
@@ -243,7 +246,7 @@ impl Disk {
         self.state().hash
     }
 
-    /// Returns three counts: disk operations, power losses, and sectors that were lost in them.
+    /// Returns the number of disk operations, of power losses, and of sectors lost to power losses.
     pub fn counts(&self) -> [u64; 3] {
         let state = self.state();
         [state.ops, state.crashes, state.lost_writes]

@@ -73,7 +73,7 @@ counts! {
     snapshots_installed: "snapshots installed",
     proposals_done: "proposals done",
     proposals_failed: "proposals failed",
-    /// Number of proposals that were applied, but reached the node that made them only as part of a snapshot.
+    /// Number of committed proposals that the proposing node skipped by installing a snapshot.
     proposals_passed_over: "proposals passed over",
 }
 

@@ -47,7 +47,7 @@ pub struct Mood {
     /// Chance, in thousandths, that a call or an answer is lost.
     pub lost: u32,
     pub delay_max: Duration,
-    /// Whether the messages of a class from one node to another arrive in the order in which they were sent.
+    /// Whether delivery is FIFO for each combination of sender, receiver and priority class.
     pub ordered: bool,
 }
 
@@ -62,7 +62,7 @@ pub struct Hub {
     pub mood: Mood,
     /// Paths that are cut: what the first node sends to the second is lost.
     pub cut: BTreeSet<(NodeId, NodeId)>,
-    /// Arrival time of the last message from one node to another in each class.
+    /// The latest scheduled arrival time, keyed by sender, receiver and priority class. Keeps delivery in FIFO order.
     arrives: BTreeMap<(NodeId, NodeId, Class), Instant>,
     began: tokio::time::Instant,
     rng: Rng,
@@ -130,7 +130,9 @@ impl Hub {
         self.send((to, from, class), Event::Reply(reply));
     }
 
-    /// Sends a message, or loses it. A caller does not notice the loss, and waits until its deadline.
+    /// Schedules the delivery of an RPC request or reply. Drops the message instead if the path is cut, or at random.
+    ///
+    /// The node that made the RPC is not told of a drop, and waits until its deadline.
     fn send(&mut self, way: (NodeId, NodeId, Class), event: Event) {
         if self.cut.contains(&(way.0, way.1)) || self.rng.chance(self.mood.lost) {
             self.lost += 1;
@@ -147,7 +149,8 @@ impl Hub {
         self.queue.push(at, event);
     }
 
-    /// Keeps the reply channel of a lost message open, since closing it would tell the caller of the loss.
+    /// Parks the reply channel of a dropped message in the event queue, so that the RPC times out. Closing the channel
+    /// now would make the RPC fail immediately.
     fn queue_lost(&mut self, event: Event) {
         const LONG: Duration = Duration::from_secs(300);
         let reply = match event {

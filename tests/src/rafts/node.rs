@@ -1,5 +1,7 @@
-//! One node of the Raft group: its disk, which survives restarts, and its current incarnation. The
-//! incarnation is the real [`Raft`] with a control loop that keeps an image and reports to the simulation.
+//! One simulated node of the Raft group: a disk, which survives restarts, and a running process.
+//!
+//! The process runs the production [`Raft`] and a small control loop. The loop applies committed entries to an
+//! in-memory copy of the metadata (the image), and reports to the simulation.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -61,7 +63,7 @@ pub enum Seen {
         term: u64,
         leader: Option<NodeId>,
     },
-    /// A change of the members or the leader was carried out.
+    /// A requested membership change or leadership transfer has succeeded.
     Administered,
     /// The node cannot start for lack of space.
     NoSpace,
@@ -122,7 +124,8 @@ pub struct Life {
     pub proposals: u32,
     /// Revision of the node's metadata image.
     pub revision: Rc<Cell<Revision>>,
-    /// Set when the faults are over. The node then stops losing power right after its answers.
+    /// Set when fault injection ends. Disables the power losses that are otherwise injected right after the node
+    /// replies to a vote or append request.
     pub calm: Rc<Cell<bool>>,
 }
 

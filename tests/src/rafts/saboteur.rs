@@ -9,14 +9,14 @@ use highwater_shards::ids::NodeId;
 use super::net::{Answer, Call, Reply};
 use crate::rng::Rng;
 
-/// A bug that is added to the Raft group. The bug itself reports no error.
+/// A silent bug that is injected into the Raft group, to test that the checkers detect it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sabotage {
     /// A vote is answered before it is durable.
     VoteBeforeSync,
     /// Appended entries are acknowledged before they are durable.
     AppendBeforeSync,
-    /// Syncs of the folder do not make new names durable.
+    /// Syncs of the Raft data directory do nothing, so a power loss can undo the creation or renaming of files.
     NoFolderSync,
     /// Some appends are answered with success, though the follower never gets them.
     AppendNeverTaken,
@@ -24,14 +24,14 @@ pub enum Sabotage {
     CommitTooFar,
     /// A vote that was refused arrives as granted.
     VoteForged,
-    /// Snapshots include the effect of an entry that is not in the log.
+    /// Snapshots diverge from the log: each snapshot includes a metadata change that no log entry made.
     SnapshotSkips,
     /// The content of an entry changes in transit.
     EntryAltered,
     /// The control loop applies some entries twice.
     AppliedTwice,
-    /// All incarnations of a node have the same number. So the node's proposals
-    /// are mistaken for repetitions, or the node for an older copy of itself.
+    /// A node keeps the same incarnation number across restarts. Its new proposals can then be mistaken for duplicates
+    /// of earlier proposals. The node can also be mistaken for its own earlier process.
     LivesAlike,
     /// One of the initial members bootstraps a cluster of its own.
     FoundedTwice,
@@ -55,8 +55,10 @@ impl Sabotage {
         Self::NeverHealed,
     ];
 
-    /// Returns the names of the checkers that may catch the bug. `lives` catches nodes that
-    /// cannot go on, because their log is damaged or openraft itself notices what is wrong.
+    /// Returns the names of the checkers that may detect this bug.
+    ///
+    /// The checker named `"lives"` fires when a node stops with an error, such as a corrupt log or
+    /// an error in openraft.
     pub fn caught_by(self) -> &'static [&'static str] {
         match self {
             Self::VoteBeforeSync => &["votes", "leaders", "lives"],
@@ -74,7 +76,7 @@ impl Sabotage {
     }
 }
 
-/// Tampers with a call that arrives at a node. Returns an answer if the node must not see the call.
+/// Tampers with an incoming Raft RPC. May return a forged response, in which case the node never sees the RPC.
 pub fn on_call(sabotage: Option<Sabotage>, rng: &mut Rng, call: &mut Call) -> Option<Answer> {
     use Sabotage as S;
     let sabotage =
@@ -104,7 +106,7 @@ pub fn on_call(sabotage: Option<Sabotage>, rng: &mut Rng, call: &mut Call) -> Op
     None
 }
 
-/// Tampers with an answer that arrives at its caller.
+/// Tampers with a Raft RPC response before the requesting node receives it.
 pub fn on_reply(sabotage: Option<Sabotage>, reply: &mut Reply) {
     let (Some(Sabotage::VoteForged), VOTE, Ok(bytes)) = (sabotage, reply.call.kind, &reply.answer) else {
         return;

@@ -1,5 +1,4 @@
-//! Runs the disk operations of a node as tasks of the simulation. Each
-//! operation takes effect at one moment, some time after it was requested.
+//! Runs a node's disk operations as simulated tasks. Each operation takes effect atomically, after a random delay.
 
 use std::any::Any;
 use std::cell::RefCell;

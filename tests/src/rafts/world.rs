@@ -1,7 +1,8 @@
-//! Drives the nodes through one seed: first with proposals and faults, then with time to recover. A last check follows.
+//! Executes one run of the Raft simulation. The run has a phase of proposals and faults, then a recovery
+//! phase, then a final check.
 //!
-//! Time is tokio's paused clock: when no task of any node can run, it advances to the next timer or event. Everything
-//! runs on one thread, and the order in which nodes run is drawn, so a run follows from its seed.
+//! Time is tokio's paused clock, which jumps to the next timer or event when all tasks are idle. All nodes share one
+//! thread and are polled in a seeded random order, so the seed determines the whole run.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,23 +29,25 @@ use super::{Counts, Outcome};
 use crate::checkers::{Verdict, Violation, broken};
 use crate::rng::Rng;
 
-/// Time with faults.
+/// Duration of the first phase of a run, in which proposals are made and faults are injected.
 const WORK: Duration = Duration::from_secs(25);
-/// Longest time from the last fault until the group has recovered: one more proposal
-/// of every member has succeeded, and all members have applied the same entries.
+/// Time limit for the group to recover after fault injection ends.
+///
+/// The group has recovered when every member has committed a new proposal, and all members have
+/// applied the same entries.
 const HEAL: Duration = Duration::from_secs(60);
 /// Time between two checks of whether the group has recovered.
 const LOOK: Duration = Duration::from_millis(250);
-/// Maximum number of proposals of a node whose outcome is not known yet.
+/// Maximum number of pending proposals per node.
 const PROPOSALS_MAX: u32 = 4;
-/// Maximum number of times that the nodes are run. A run with more is taken for an endless loop.
+/// Maximum number of polling rounds over the nodes in one simulation. Exceeding the limit is reported as a livelock.
 const STEPS_MAX: u64 = 5_000_000;
 
 #[derive(Debug)]
 pub enum Event {
     Call(Call),
     Reply(Reply),
-    /// Closes the reply channel of a lost message, long after its caller has given up.
+    /// Frees the reply channel of a lost RPC. Scheduled late, so that the sender sees a timeout, not a closed channel.
     Forget(oneshot::Sender<Answer>),
     Start(usize),
     Found(usize),
@@ -73,7 +76,7 @@ pub struct World {
     sabotage: Option<Sabotage>,
     next_number: Number,
     seed: u64,
-    /// The worst quality of the network in this run.
+    /// Upper limits on the message loss and delay that this run injects, and whether messages stay in order.
     worst: Mood,
     healing: Option<Healing>,
     violation: Option<Violation>,
@@ -241,7 +244,7 @@ impl World {
         }
     }
 
-    /// Ends a node that has lost its power. It starts again later.
+    /// Marks a node as down after a power loss, and schedules its restart.
     fn on_crashed(&mut self, at: usize) {
         self.nodes[at].life = None;
         self.counts.crashes += 1;

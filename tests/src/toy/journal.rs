@@ -1,5 +1,8 @@
-//! The toy shard's journal: one file of chunks, each written with `sync` after the previous one is durable. A chunk
-//! has a magic number, its own number, a length and a CRC, then batches, each preceded by its partition's id.
+//! The journal of the toy shard, a minimal shard for testing the checkers.
+//!
+//! The journal is one file of chunks. Chunks are written one at a time, with synchronous writes. A chunk holds:
+//! - a header: magic number, sequence number, length and CRC
+//! - record batches, each preceded by its partition id
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crc_fast::{CrcAlgorithm, checksum};
@@ -41,8 +44,7 @@ impl Journal {
         DiskOp::Read { op: self.op(), file: FileName::Journal(FILE), position, len: WINDOW }
     }
 
-    /// Makes a chunk of the pending batches. It consists of whole
-    /// sectors, at an address that is aligned for direct I/O.
+    /// Encodes all pending batches as one chunk. The chunk is padded to whole sectors and aligned for direct I/O.
     pub(super) fn seal(&mut self) -> Bytes {
         self.urgent = false;
         let body = std::mem::take(&mut self.pending).freeze();
@@ -86,7 +88,7 @@ impl Journal {
 /// What the journal holds at the position that recovery has reached.
 pub(super) enum Found {
     Chunk(Bytes),
-    /// A part of a chunk, whose rest was not read yet.
+    /// An incomplete chunk. More bytes must be read before the chunk can be parsed.
     Part,
     End,
 }

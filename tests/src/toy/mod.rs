@@ -1,5 +1,6 @@
-//! A toy shard, which keeps the invariants with as little code as possible, and
-//! breaks one of them on request. It tests the checkers, and is not meant to be fast.
+//! A toy shard: a minimal, unoptimized shard implementation for testing the simulator's checkers.
+//!
+//! By default the toy shard passes all checkers. A test can enable one deliberate bug, which a checker must detect.
 
 mod journal;
 mod partition;
@@ -26,7 +27,7 @@ use crate::front::{SimFront, SimWire};
 use crate::records::HEADER;
 use crate::world::{Builder, Plan};
 
-/// A bug that the toy shard has on request.
+/// A deliberate bug that a test can enable in the toy shard, the minimal shard that is used to test the checkers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     /// Acknowledges appends with `Acks::All` as soon as the records are in memory.
@@ -43,19 +44,20 @@ pub enum Bug {
     /// Sometimes returns an older high watermark.
     RegressesHighWatermark,
     TakesStaleRevisions,
-    /// After a crash, relies on the journal that it reads without syncing it first.
+    /// Recovery reads the journal without syncing it first, and so trusts data that may not be durable.
     RecoversWithoutSync,
     /// Recovers chunks of the journal without checking their CRC.
     RecoversWithoutCrc,
     ReadsWrongBytes,
-    /// Flushes the records of `durability: replicated` topics only when it must flush something else.
+    /// Records of `durability: replicated` topics never trigger a flush. These records reach the disk only with the
+    /// flush of another topic, or at shutdown.
     NeverFlushesReplicated,
     AcceptsDamagedBatches,
-    /// Advances the high watermark even if replicas that it must wait for are missing.
+    /// Advances the high watermark without waiting for the in-sync followers, and ignores the minimum ISR size.
     IgnoresIsr,
     /// Appends the batches of one request in the wrong order.
     ReversesBatches,
-    /// Never leads a partition again after the partition had no leader for a while.
+    /// Once a partition has had no leader, the shard ignores all later assignments for that partition.
     StaysLeaderless,
     /// Claims that the last record has the largest timestamp.
     TakesLastForLargest,
@@ -83,7 +85,7 @@ impl Bug {
     ];
 }
 
-/// Builds nodes of toy shards.
+/// Builds toy shards: minimal stand-ins for the real shard, optionally with a deliberate bug.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ToyBuilder {
     pub bug: Option<Bug>,
@@ -270,7 +272,8 @@ impl Toy {
         }
     }
 
-    /// Advances high watermarks, answers the appends that they release, and writes pending batches.
+    /// Advances the high watermarks, and starts writing the pending batches. Also answers the waiting appends that are
+    /// now committed or have timed out.
     fn settle(&mut self, now: Instant) {
         let mut answers = Vec::new();
         for p in self.partitions.values_mut() {

@@ -59,7 +59,8 @@ impl<B: Builder> World<B> {
         }
     }
 
-    /// Schedules the next transfers of bytes to the client, if the connection has any.
+    /// Schedules the events that move pending bytes towards the client: from the shard to the socket buffer, and from
+    /// the socket buffer to the client.
     pub(super) fn pump(&mut self, id: ConnId) {
         let socket_bytes = self.config.socket_bytes;
         let c = self.client_conn(id);

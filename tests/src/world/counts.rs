@@ -17,13 +17,13 @@ pub struct Outcome {
 counts! {
     seeds,
     seeds_with_three_faults_at_once,
-    /// Inputs and outputs of all shards.
+    /// Total number of inputs and outputs of all shards.
     events,
     lives,
     kills,
     power_losses,
     stops,
-    /// Clean stops of incarnations that the cluster never heard of.
+    /// Number of times that a node stopped cleanly before it had registered with the cluster.
     stops_before_registration,
     pauses,
     cuts,
@@ -45,7 +45,7 @@ counts! {
     refused_appends,
     records_read,
     follower_reads,
-    /// Records that the final audit read.
+    /// Number of records read by the final audit.
     records_audited,
     seeds_with_groups,
     group_commits,

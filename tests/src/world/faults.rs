@@ -21,32 +21,36 @@ pub enum Fault {
     /// Cuts the path from the first node to the second. Either may be the controller.
     Cut(usize, usize),
     CutBoth(usize, usize),
-    /// Cuts all paths from the node if it is `unheard`, and all paths to it if it is `deaf`.
+    /// Cuts one node off from all others. The flags select the directions:
+    /// - `unheard` blocks the node's outgoing traffic.
+    /// - `deaf` blocks the node's incoming traffic.
     Isolate {
         node: usize,
         unheard: bool,
         deaf: bool,
     },
     BreakLinks(usize, usize),
-    /// Raises the latency from the first node to the second, or to all others if no second
-    /// one is given. The first node may have to hand over its leaderships meanwhile.
+    /// Raises the latency from the first node to the second node, or to all nodes if the second is `None`.
+    ///
+    /// In some runs, this fault also moves the first node's partition leaderships to other nodes.
     SlowLinks(usize, Option<usize>),
-    /// Raises the latency between all nodes, differently on each path. Partitions with
-    /// records in transit may get another leader meanwhile. These records then reach
-    /// followers of the new leader, over streams that stay open for other partitions.
+    /// Raises the latency between all nodes, by a different amount on each path.
+    ///
+    /// In some runs, this fault also changes the leaders of partitions that have records in transit. Followers then
+    /// receive records from a former leader, over a connection that stays open for other partitions.
     SlowNetwork,
     SlowDisk(usize),
     FullDisk(usize),
     FailWrite(usize, ShardId),
     FailRead(usize, ShardId),
-    /// A fault of the metadata, which the control planes apply.
+    /// A control-plane disruption, such as a controller failover or a replica move.
     Metadata(Upset),
 }
 
-/// A fault of the metadata.
+/// A control-plane event that is injected to disturb the nodes, such as a controller failover or a replica move.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Upset {
-    /// Another node becomes the controller, or none for a while.
+    /// The controller loses its leadership. A new election is held, either immediately or after a delay.
     Disturb,
     /// An operator moves replicas, or elects a preferred leader.
     Operate,
@@ -180,8 +184,12 @@ impl<B: Builder> World<B> {
         }
     }
 
-    /// Whether a node may crash now and lose what is only in its memory. If a
-    /// topic has `Durability::Replicated`, all nodes must be well for that.
+    /// Returns whether a fault that destroys a node's unflushed data may be injected now.
+    ///
+    /// Always true, except in a cluster with a `Durability::Replicated` topic. Such a topic acknowledges unflushed
+    /// records, so other nodes must keep their copies:
+    /// - All nodes must be serving, with all replicas in sync.
+    /// - No node may have a crash or a fatal disk error pending.
     fn may_lose_memory(&self) -> bool {
         !self.config.is_frugal()
             || (self.plane.is_whole()
@@ -309,8 +317,8 @@ impl<B: Builder> World<B> {
         Ok(())
     }
 
-    /// Stores when a fault of this kind ends, to count runs with
-    /// several faults at the same time. All cuts count as one kind.
+    /// Records that a fault has begun, for the statistics on overlapping faults. `lasts` is the fault's duration.
+    /// All network partitions count as one kind of fault.
     pub(super) fn goes_on(&mut self, kind: Kind, lasts: Duration) {
         let until = self.now + lasts;
         let known = self.going_on.entry(kind).or_insert(until);
@@ -321,7 +329,7 @@ impl<B: Builder> World<B> {
         }
     }
 
-    /// Makes the next replica the leader of each partition that the node leads, if that replica is in sync.
+    /// Moves leadership away from a node. Each partition goes to the next node in its replica list, if in sync.
     pub(super) fn relieve(&mut self, node: usize) -> Verdict {
         let led = self.plane.truth().into_iter().flatten().filter(|(_, a)| a.leader == Some(node_id(node)));
         let next = led.map(|(&id, now)| {
@@ -346,8 +354,9 @@ impl<B: Builder> World<B> {
         self.relieve(node)
     }
 
-    /// While the network is slow, gives some partitions another leader: the in-sync replica with the shortest log.
-    /// The other replicas then have, or still receive, records of an older leader epoch that the new leader lacks.
+    /// Moves the leadership of some partitions to the in-sync replica with the shortest log, while the network is slow.
+    ///
+    /// This provokes log divergence: the other replicas end up with records that the new leader lacks.
     pub(super) fn hand_over(&mut self) -> Verdict {
         let is_slow = self.going_on.get(&Kind::SlowNetwork).is_some_and(|&until| until > self.now);
         if self.phase != Phase::Faults || !is_slow {

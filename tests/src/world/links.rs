@@ -15,7 +15,7 @@ use crate::links::{End, Link, Side};
 use crate::net::node_id;
 use crate::plane::Plane;
 
-/// Time after which a kernel sends bytes again that did not arrive.
+/// Retransmission timeout of the simulated TCP connections.
 const RESEND: Duration = Duration::from_millis(3);
 
 impl<B: Builder> World<B> {
@@ -32,7 +32,8 @@ impl<B: Builder> World<B> {
         self.net.is_open(a, b) && self.net.is_open(b, a)
     }
 
-    /// Handles a shard's attempt to connect to another node, which reaches that node, or fails.
+    /// Simulates a shard's attempt to connect to another node. Schedules either the opening of the connection or the
+    /// failure of the attempt.
     pub(super) fn on_dial(&mut self, dial: Dial) {
         let Dial { node, shard, life, to, to_shard } = dial;
         let failed = Event::DialFailed(dial);
@@ -75,7 +76,7 @@ impl<B: Builder> World<B> {
         }
     }
 
-    /// Closes the dialing end of a connection that was never opened, which is a failed attempt.
+    /// Aborts a connection that is still being established, and tells the dialing shard that its attempt failed.
     fn on_never_opened(&mut self, link: usize) {
         let [end, to] = &mut self.links[link].ends;
         end.closed = true;
@@ -172,7 +173,10 @@ impl<B: Builder> World<B> {
         self.link_pump(link, side);
     }
 
-    /// Delivers the next bytes that `side` sent to the other end, or tries again later.
+    /// Delivers the next bytes that endpoint `side` of the connection has sent.
+    ///
+    /// Retries later if the path is cut, the receiving node is down, or the receiver has not yet
+    /// accepted the connection.
     pub(super) fn on_link_move(&mut self, link: usize, side: Side) {
         let (from, to) = (self.links[link].ends[side].node, self.links[link].ends[1 - side].node);
         let to_life = self.links[link].ends[1 - side].life;
@@ -222,8 +226,8 @@ impl<B: Builder> World<B> {
         }
     }
 
-    /// Starts a timeout for the end `side`, which has lost contact with
-    /// the other end. The end gives up unless the contact returns in time.
+    /// Starts the dead-peer timeout for endpoint `side` of the connection `link`. The endpoint closes the connection
+    /// unless contact with the peer resumes in time.
     fn falls_silent(&mut self, link: usize, side: Side) {
         let now = self.now;
         let patience = self.dice.net.between(self.config.silence.start, self.config.silence.end);
@@ -240,7 +244,7 @@ impl<B: Builder> World<B> {
         }
     }
 
-    /// Tells the end `side` that the connection is closed.
+    /// Closes endpoint `side` of a connection after a remote close, a reset or a timeout, and notifies its shard.
     pub(super) fn link_over(&mut self, link: usize, side: Side) {
         let end = &self.links[link].ends[side];
         if end.open {
@@ -250,7 +254,8 @@ impl<B: Builder> World<B> {
         }
     }
 
-    /// Closes the end `side`. The other end learns of it if the network allows.
+    /// Closes endpoint `side` of a connection, and notifies its shard. The peer is notified too, unless the network
+    /// path to the peer is cut.
     fn end_over(&mut self, link: usize, side: Side, reason: CloseReason) {
         let end = &mut self.links[link].ends[side];
         (end.open, end.closed) = (false, true);
@@ -259,7 +264,8 @@ impl<B: Builder> World<B> {
         self.farewell(link, side);
     }
 
-    /// Tells the other end that the end `side` has closed. If the path is cut, the other end has to time out.
+    /// Notifies the peer that endpoint `side` has closed the connection, like a TCP FIN. If the network path is cut,
+    /// starts the peer's timeout instead.
     fn farewell(&mut self, link: usize, side: Side) {
         let (from, to) = (self.links[link].ends[side].node, self.links[link].ends[1 - side].node);
         if self.net.is_open(from, to) {
@@ -330,7 +336,8 @@ impl<B: Builder> World<B> {
         }
     }
 
-    /// Resumes the connections whose paths are open again. An end learns now if the other end was closed meanwhile.
+    /// Resumes the connections whose network paths work again. An endpoint gets a reset if its peer closed the
+    /// connection during the outage.
     pub(super) fn links_speak(&mut self) {
         for link in 0..self.links.len() {
             for side in 0..2 {

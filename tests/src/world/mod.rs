@@ -1,7 +1,12 @@
-//! Drives one node or a cluster through one seed, in virtual time: shards with their disks and their messages to each
-//! other, the connections between nodes, clients, and random faults. After the faults the nodes have time to recover;
-//! then an audit reads every log. This module drives [`Machine`]s as a production driver does, except that every choice
-//! comes from the seed.
+//! Runs one simulation of a node or a cluster, in virtual time.
+//!
+//! The simulation covers shards, their disks, messages between shards, network connections and clients. A
+//! run has three phases:
+//! - Clients send requests while random faults are injected.
+//! - The faults end, and the nodes recover.
+//! - A final check, the audit, reads every log.
+//!
+//! The shards' state machines ([`Machine`]) are driven as in production, except that the seed decides every choice.
 
 mod conns;
 mod counts;
@@ -40,7 +45,7 @@ use faults::Kind;
 pub use faults::{Fault, Upset};
 use nodes::Node;
 
-/// Maximum number of inputs and outputs of a run. A run with more is taken for an endless loop.
+/// Maximum number of shard inputs and outputs in one run. Exceeding this limit indicates an endless loop.
 const EVENTS_MAX: u64 = 4_000_000;
 
 /// Builds the shards of the nodes under test.
@@ -53,7 +58,8 @@ pub trait Builder: Sized + 'static {
 
     fn build(&mut self, plan: Plan<'_, FrontOf<Self>>) -> Self::Machine;
 
-    /// Returns the shard whose replicas are to be checked after every turn; `None` if only its answers are checked.
+    /// Returns the real `Shard` behind a simulated shard, so that checkers can inspect its replicas.
+    /// Returning `None` skips these checks.
     fn to_look_into(_: &Self::Machine) -> Option<&Shard<FrontOf<Self>>> {
         None
     }
@@ -74,14 +80,14 @@ pub struct Plan<'a, F> {
     pub front: F,
 }
 
-/// Something that happens to a shard in one incarnation of its node.
+/// A scheduled event for one shard. The event applies only to the node incarnation for which it was scheduled.
 enum ForShard<W: Wire> {
     Wake,
     Timeout(u64),
     Disk(OpNo),
     Mail(ShardMail),
     Told(ToShard<W>),
-    /// The shard's next message reaches the control plane.
+    /// Delivers the shard's oldest outgoing message to the control plane.
     Said,
 }
 
@@ -105,13 +111,14 @@ enum Event<B: Builder> {
     LinkMove(usize, Side),
     /// One end of a connection between shards learns that the other end has closed.
     LinkOver(usize, Side),
-    /// One end of a connection between shards gives up, if it has
-    /// heard nothing from the other end since the given time.
+    /// A dead-peer timeout expires on a connection between shards.
+    ///
+    /// The given side closes the connection unless contact has resumed. The `Instant` is when contact was lost.
     LinkSilent(usize, Side, Instant),
     Up(ConnId, Up),
     /// The kernel accepts bytes that a shard sends to a client.
     Take(ConnId),
-    /// Bytes, or the end of the connection, reach a client.
+    /// A client receives bytes, or learns that its connection is closed.
     Arrive(ConnId),
     Turn(usize, u64),
     Fault,
@@ -123,7 +130,8 @@ enum Event<B: Builder> {
     Relieve(usize),
     /// A random node hands over all its leaderships to other nodes. This event repeats itself.
     RelieveAny,
-    /// Partitions that have records in transit get other leaders. This event repeats itself while the network is slow.
+    /// Moves the leadership of some partitions to a lagging in-sync replica. Recurs for as long as the
+    /// slow-network fault is active.
     HandOver,
     StopOverdue(usize, u32),
     Heal,
@@ -175,8 +183,9 @@ pub struct World<B: Builder> {
     phase: Phase,
     healed_at: Instant,
     partitions: Vec<PartitionId>,
-    /// The assignments of all partitions as clients know them. Clients ask for the current ones again at `view_until`.
+    /// The clients' cached copy of the partition assignments, which may be stale.
     view: Truth,
+    /// When the clients next refresh their cached partition assignments.
     view_until: Instant,
     acts: Vec<Act>,
     tells: Vec<(usize, ShardId, ToShard<B::Wire>)>,
@@ -359,7 +368,8 @@ impl<B: Builder> World<B> {
         self.queue.push(self.now + delay, event);
     }
 
-    /// Calls the control planes, and carries out their outputs.
+    /// Runs the closure `call` on the object that simulates the control planes of all nodes. Then schedules the
+    /// messages and events that the closure produced.
     fn with_plane(
         &mut self,
         call: impl FnOnce(&mut B::Plane, &mut Cx<'_, B::Wire, B::Plane>) -> Verdict,
@@ -420,7 +430,7 @@ impl<B: Builder> World<B> {
         (0..self.config.shards[node]).map(ShardId)
     }
 
-    /// Returns the shards of the node that accept connections.
+    /// Returns the node's shards that are ready for client connections.
     fn ready(&self, node: usize) -> impl Iterator<Item = ShardId> {
         let up = self.net.node(node).up;
         self.shards(node).filter(move |&shard| up && self.plane.is_ready(node, shard))
@@ -488,7 +498,7 @@ impl<B: Builder> World<B> {
         }
     }
 
-    /// Describes what the run still waits for, for an error message.
+    /// Returns error message text that says why the run has not finished.
     fn what_is_open(&self) -> String {
         if let Some(unrest) = self.unrest() {
             return unrest;

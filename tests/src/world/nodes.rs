@@ -28,9 +28,9 @@ pub(super) struct Host<B: Builder> {
     pub disk: SimDisk,
     inbox: VecDeque<Item<FrontOf<B>>>,
     waking: bool,
-    /// When the shard's next timeout is due. The event that was scheduled for it
-    /// has the number `timeout_number`; events with older numbers are ignored.
+    /// When the shard's next timeout is due.
     timeout: Option<Instant>,
+    /// Generation number of the current timeout. Timeout events with an older number are ignored.
     timeout_number: u64,
     pub stalled_until: Instant,
     pub told: Lane,
@@ -43,12 +43,14 @@ pub(super) struct Host<B: Builder> {
 
 pub(super) struct Node<B: Builder> {
     pub hosts: Vec<Host<B>>,
-    /// When the node crashes, counted in inputs and outputs of all shards, and how it crashes.
+    /// The node's scheduled crash, as (event count, kind of crash).
+    /// The node crashes when the run reaches that count. Every input or output of any shard is one event.
     pub doom: Option<(u64, Crash)>,
-    /// Whether the node may end itself, because a disk fault was injected.
+    /// Whether a fatal error of this node is acceptable, because a disk error was injected.
     pub fatal_expected: bool,
-    /// The end of the last time for which the node's disks are slow, or full.
+    /// When the node's latest slow-disk fault ends.
     pub slow_until: Instant,
+    /// When the node's latest full-disk fault ends.
     pub full_until: Instant,
 }
 
@@ -79,8 +81,8 @@ impl<B: Builder> Node<B> {
         }
     }
 
-    /// Whether an injected disk fault explains that the node ended itself for this reason.
-    /// Nothing explains a damaged journal, because a power loss never damages durable data.
+    /// Returns whether an injected disk error could have caused this fatal error.
+    /// Journal corruption never qualifies, because a power loss never damages durable data.
     fn expects(&self, reason: &FatalReason) -> bool {
         use FatalReason as R;
         self.fatal_expected
@@ -95,7 +97,9 @@ impl<B: Builder> Node<B> {
             )
     }
 
-    /// Ends the shards and their loops.
+    /// Destroys the node's shards and their queued inputs, and applies the effects of `crash` to their disks.
+    ///
+    /// If `rot` is set, also flips one bit in each shard's journal.
     fn end(&mut self, crash: Crash, rot: bool) {
         self.doom = None;
         self.fatal_expected = false;
@@ -122,7 +126,7 @@ impl<B: Builder> World<B> {
         &mut self.nodes[node].hosts[usize::from(shard.0)]
     }
 
-    /// Returns how the node crashes, if that is due.
+    /// Returns the kind of the node's scheduled crash if the crash must happen now, and `None` otherwise.
     pub(super) fn doom_of(&self, node: usize) -> Option<Crash> {
         self.nodes[node].doom.filter(|(at, _)| *at <= self.trace.events()).map(|(_, crash)| crash)
     }
@@ -369,7 +373,7 @@ impl<B: Builder> World<B> {
         Ok(())
     }
 
-    /// Ends a node that has stopped cleanly.
+    /// Handles the completion of a node's clean shutdown: marks the node as down, and schedules its restart.
     pub(super) fn stopped(&mut self, node: usize) {
         self.trace.note(self.now, &format!("node {} has stopped", node_id(node)));
         self.counts.stops += 1;

@@ -22,7 +22,7 @@ fn setup(version_of: impl Fn(&ApiKey) -> i16) -> Setup {
     }
 }
 
-/// Sends the request that the member wants to send, and returns it as a broker reads it.
+/// Makes the member encode its next request, and returns the decoded request.
 fn sent<C: Call>(member: &mut Member, now_ns: u64, setup: &Setup) -> C {
     if C::API != ApiKey::OffsetCommit {
         assert_eq!(member.next_request(now_ns), Some(C::API));
@@ -54,7 +54,7 @@ fn commit_answer(error_code: i16) -> OffsetCommitResponse {
     OffsetCommitResponse { topics: vec![topic], ..OffsetCommitResponse::default() }
 }
 
-/// Takes a member as the leader of a group of two through all steps until it can commit.
+/// Returns a member that has joined a group of two as the leader, and is ready to commit.
 fn joined(setup: &Setup) -> Member {
     let mut member = Member::new("g".into(), SECOND);
     let asked: FindCoordinatorRequest = sent(&mut member, 0, setup);

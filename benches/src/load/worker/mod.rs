@@ -1,8 +1,7 @@
-//! A client thread that serves its connections from the first request to the last answer.
+//! A client thread that sends requests and reads responses on its connections.
 //!
-//! A single closed-loop connection is served with blocking reads and writes. This takes two system calls per
-//! round trip, as a bare ping-pong does. All other loads use edge-triggered epoll, whose nanosecond timeout
-//! keeps the open-loop schedule.
+//! A single closed-loop connection uses blocking I/O, which needs only two system calls per round trip. All other loads
+//! use edge-triggered epoll. Its timeout has nanosecond resolution, so that open-loop requests are sent on time.
 
 mod source;
 
@@ -23,8 +22,8 @@ pub use source::Source;
 
 /// How often the worker looks for lost connections and overdue answers.
 const HOUSEKEEPING_NS: u64 = 50_000_000;
-/// The most requests in flight with which a connection uses blocking I/O. With more, both socket buffers could fill up,
-/// and client and server would wait for each other.
+/// Maximum number of in-flight requests with blocking I/O. More requests could fill the socket buffers in both
+/// directions and deadlock, so the worker uses epoll for higher limits.
 const BLOCKING_IN_FLIGHT_MAX: usize = 512;
 const EVENTS_MAX: usize = 256;
 
@@ -84,7 +83,8 @@ pub struct Plan {
     pub finish_line: Option<Arc<FinishLine>>,
     /// Set when a worker had to stop early. The other workers stop too, because the result would be incomplete.
     pub abort: Arc<AtomicBool>,
-    /// Open loop: the worker polls instead of sleeping when the next request is due within this time.
+    /// How long before a scheduled send the worker stops sleeping and busy-polls, in nanoseconds. Applies only to
+    /// open-loop runs.
     pub spin_ns: u64,
 }
 
@@ -103,9 +103,10 @@ impl<W: Wire> Worker<W> {
         Worker { plan, lanes, source, recorder, next_housekeeping_ns: 0 }
     }
 
-    /// Serves the connections until the run is over, then reports the result to the collector. `in_flight` must be the
-    /// value that each [`Lane`] was built with. Returns the open connections, which the caller must keep for a while:
-    /// with acks=0 the server may not have read all requests yet.
+    /// Generates load until the run is over, then sends the result to the thread that collects the statistics.
+    /// `in_flight` must equal the limit of in-flight requests that each [`Lane`] was created with.
+    ///
+    /// Returns the open sockets. With acks=0, the caller must keep them open until the server has read all requests.
     pub fn run(mut self, in_flight: usize) -> Vec<Socket> {
         let is_blocking = self.lanes.len() == 1
             && matches!(self.plan.pace, Pace::Closed)

@@ -15,9 +15,10 @@ pub struct Source {
     stop_ns: u64,
     quota_left: Option<u64>,
     lanes: u64,
-    /// Open loop: number of requests that have become due so far.
+    /// Number of requests whose scheduled send time has come. Used only in open-loop runs.
     released: u64,
-    /// Open loop: number of requests that each connection has taken so far.
+    /// For each connection, the number of scheduled requests that this source has handed out to it. Used only in
+    /// open-loop runs.
     taken: Vec<u64>,
     is_stopped: bool,
 }
@@ -68,7 +69,8 @@ impl Source {
         self.is_stopped || self.quota_left == Some(0)
     }
 
-    /// Returns the number of requests that are due but have not been taken by their connections yet.
+    /// Returns the backlog: the number of requests whose scheduled send time has come, but which have not been sent
+    /// yet.
     pub fn owed(&self) -> u64 {
         match self.pace {
             Pace::Closed => 0,
@@ -76,7 +78,8 @@ impl Source {
         }
     }
 
-    /// Takes the oldest due request that connection `lane` has not taken yet, and returns the request's due time.
+    /// Removes the oldest request from a connection's backlog, and returns the request's scheduled send time. `lane` is
+    /// the connection's index.
     pub fn take_owed(&mut self, lane: usize) -> Option<u64> {
         let (schedule, n) = self.owed_to(lane)?;
         self.taken[lane] += 1;

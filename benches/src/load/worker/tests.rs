@@ -13,8 +13,9 @@ use std::time::Duration;
 const MESSAGE_BYTES: usize = 16;
 const STALL: Duration = Duration::from_millis(300);
 
-/// Starts an echo server. On each connection it stalls once, after `stall_after` messages. It hangs up on only one
-/// connection, the first one that has echoed `hang_up_after` messages.
+/// Starts an echo server that injects two faults:
+/// - Every connection stalls once, after `stall_after` messages.
+/// - The first connection to reach `hang_up_after` messages is closed. This happens only once per server.
 fn server(stall_after: u64, hang_up_after: u64) -> std::net::SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

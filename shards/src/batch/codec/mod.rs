@@ -21,8 +21,8 @@ mod packing;
 
 use super::Compression;
 
-/// Base-2 logarithm of the largest zstd window that is accepted, in bytes. This is zstd's default limit, and is enough
-/// for its highest compression level. Only the filled part of a window takes up memory.
+/// The largest accepted zstd window is 2 to the power of this value, in bytes (128 MiB). This is zstd's default limit,
+/// and is enough for its highest compression level. Only the filled part of a window takes up memory.
 pub const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 
 /// Why records could not be compressed or decompressed.

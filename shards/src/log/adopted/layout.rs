@@ -1,16 +1,23 @@
-//! Locates the batches of an adopted segment (a journal file that is reused as a segment). This module does no I/O.
+//! The index of an *adopted* segment, which is a write-ahead log (journal) file that also serves as a segment. This
+//! module does no I/O.
 //!
-//! Readers see the segment as a *view*: a virtual file in the ordinary segment format. A *layout* maps the view to the
-//! journal file. It lists *extents*: runs of consecutive journal chunks, each fetched with one disk read.
+//! Readers expect the segment format, so they get a *view*: a virtual segment file built from the journal file. The
+//! index, called a *layout*, maps ranges of the view to ranges of the journal file. Each mapped range is an *extent*,
+//! and takes one disk read.
 //!
-//! The layout is stored as the segment's `.index` file. Like any index, this file is never synced. If it is missing or
-//! damaged, a scan of the segment rebuilds it. All numbers are big-endian.
+//! The layout is stored as the segment's `.index` file, which is never synced. If the file is missing or damaged, a
+//! scan of the segment rebuilds it. All numbers are big-endian.
 //!
 //! | bytes | field |
 //! |---:|---|
 //! | 64 | a segment's header with the magic `HWLY` |
-//! | 48 each | extent: base offset, end offset, max timestamp, end position in the view, byte range in the file |
+//! | 48 each | the extents |
 //! | 4 | CRC-32C of everything before |
+//!
+//! An extent consists of six 8-byte numbers:
+//! - the base offset, end offset and max timestamp of its records;
+//! - its end position in the view;
+//! - its start and end position in the journal file.
 
 use std::ops::Range;
 
@@ -50,16 +57,18 @@ impl Layout {
         Self { header, extents: Vec::new() }
     }
 
-    /// Returns the segment's end offset, and the length of its view (the virtual file that readers see).
+    /// Returns the segment's end offset, and its size in bytes as readers see it. The size on disk differs.
     pub(super) fn end(&self) -> (Offset, u64) {
         self.extents.last().map_or((self.header.name.base, FIRST_FRAME), |e| (e.offsets.end, e.in_view.end))
     }
 
-    /// Adds the next batch. `len` is the batch's size in bytes, `next` is its end offset, and `chunk` is the byte range
-    /// of the journal chunk that holds it.
+    /// Adds the segment's next batch to the layout.
+    /// - `chunk`: the file range of the write that stored the batch.
+    /// - `next`: the batch's end offset.
+    /// - `len`: the batch's size in bytes.
+    /// - `extent_bytes`: the size limit of an extent, which is a file range that takes one disk read.
     ///
-    /// A new chunk joins the last extent, unless that would make the extent longer than `extent_bytes`. In that case
-    /// the chunk starts a new extent.
+    /// The batch joins the last extent if it fits. Batches of the same write always share an extent.
     pub(in crate::log) fn push(
         &mut self,
         chunk: Range<u64>,
@@ -88,7 +97,8 @@ impl Layout {
         }
     }
 
-    /// Returns the metadata that the segment had at its adoption, when the journal file became this segment.
+    /// Returns the segment's metadata: its offset range, size and timestamps. The values describe the segment as it was
+    /// when it was created.
     pub fn segment(&self) -> SegmentMeta {
         let SegmentHeader { name, begun_ms } = self.header;
         let (end, bytes) = self.end();
@@ -96,8 +106,8 @@ impl Layout {
         SegmentMeta { base: name.base, end, generation: name.generation, bytes, max_timestamp_ms, begun_ms }
     }
 
-    /// Builds an ordinary sparse index file. Its positions refer to the view: the batches as readers see them, laid out
-    /// like an ordinary segment.
+    /// Builds an ordinary sparse index for this segment. Its byte positions refer to the virtual file that readers see,
+    /// not to the file on disk.
     pub(super) fn index(&self) -> Bytes {
         let name = &self.header.name;
         let (mut builder, seed) = (IndexBuilder::new(), IndexSeed::of(name));

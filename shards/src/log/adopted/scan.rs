@@ -1,5 +1,5 @@
-//! Extracts and fully verifies one partition's batches from a journal file that the partition has adopted as a segment.
-//! This module does no I/O.
+//! Extracts and verifies one partition's batches from a write-ahead log file, which may hold batches of many
+//! partitions. This module does no I/O.
 
 use std::ops::Range;
 
@@ -11,7 +11,8 @@ use crate::ids::Offset;
 use crate::log::disk::{SECTOR, SegmentName};
 use crate::log::journal::chunk::{Body, ChunkHeader, read_entries};
 
-/// A cursor over the chunks of an adopted segment, which is a journal file hard-linked into a partition's folder.
+/// A cursor over one partition's batches in a write-ahead log file. The cursor moves chunk by chunk. A *chunk* is the
+/// data of one disk write.
 #[derive(Clone, Copy, Debug)]
 pub struct ChunkScan {
     name: SegmentName,
@@ -36,8 +37,9 @@ impl ChunkScan {
         Self { name, position: SECTOR as u64, next: name.base }
     }
 
-    /// Scans `window`, a piece of the file that starts at [`Self::position`]. Calls `found` for each batch that belongs
-    /// to the segment. `found` also gets the byte range, in the file, of the journal chunk that contains the batch.
+    /// Calls `found` for each batch of this segment in `window`, and skips batches of other partitions.
+    /// - `window` holds the file's bytes from [`Self::position`] onwards.
+    /// - `found` receives the file range of the write that stored the batch, the batch's header, and the batch.
     pub fn scan(
         &mut self,
         mut window: Bytes,

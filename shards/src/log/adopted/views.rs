@@ -1,11 +1,13 @@
-//! Presents adopted segments (hard-linked journal files) and their indexes as virtual files in the ordinary format. A
-//! *layout* maps byte ranges of the virtual segment file to the journal file. This module does no I/O.
+//! Serves reads of *adopted* segments, which are write-ahead log files that also serve as segments. This module does no
+//! I/O.
 //!
-//! The journal file consists of chunks, one per journal write. It is read in *extents*, which are runs of consecutive
-//! chunks. One read request may need several disk reads. These run one after another, all under the request's `OpNo`.
-//! Cached extents never become stale, because adopted segments are immutable.
+//! The data is converted on the fly, so that readers see a normal segment file and a normal index file. Converted data
+//! is cached. The cache never becomes stale, because adopted segments are immutable.
 //!
-//! If a chunk is damaged, the rest of its extent reads as zeros. Every segment reader reports such zeros as damage.
+//! One request may need several disk reads. These run one after another, and reuse the request's id.
+//!
+//! If a disk read hits damaged data, the rest of that read is returned as zeros. Every segment reader reports such
+//! zeros as damage.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,7 +22,8 @@ use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, OpNo, SegmentName
 use crate::log::segment::format::{Seed, SegmentHeader, put_frame_header};
 use crate::log::segment::scan::FIRST_FRAME;
 
-/// Number of layouts that stay in memory. The layout of a 64 MiB file takes about 4 KiB.
+/// Maximum number of cached layouts. A layout is the table that locates a segment's batches in a journal file. The
+/// layout of a 64 MiB file takes about 4 KiB.
 const LAYOUTS_MAX: usize = 256;
 /// Number of bytes requested in the first attempt to read a layout file. If the file is longer, the read is repeated
 /// with four times the size.
@@ -35,11 +38,10 @@ pub(in crate::log) struct Views {
     extent_bytes: u32,
     cached_bytes_max: usize,
     reads: Map<OpNo, (ViewRead, Awaited)>,
-    /// Recently loaded layouts, oldest first.
+    /// A cache of the tables that locate each segment's batches on disk, oldest first.
     layouts: VecDeque<Arc<Layout>>,
-    /// Recently read extents as `(segment, position, frames)`, oldest first. The position is in the virtual segment
-    /// file that readers see. Extents are cached because a sequential read resumes in the extent where the previous
-    /// read ended.
+    /// A cache of recent disk reads, oldest first. Each entry is `(segment, byte position, data)`, as readers see the
+    /// segment. A sequential reader usually continues within the entry where its previous read ended.
     cached: VecDeque<(SegmentName, u64, Bytes)>,
     cached_bytes: usize,
 }
@@ -49,7 +51,7 @@ struct ViewRead {
     op: OpNo,
     name: SegmentName,
     is_index: bool,
-    /// Next position to read in the virtual segment file. `position <= end`.
+    /// The next byte position to read, in the segment as readers see it. Never exceeds `end`.
     position: u64,
     end: u64,
     parts: Vec<Bytes>,
@@ -61,7 +63,8 @@ enum Awaited {
     Layout {
         len: u32,
     },
-    /// The layout is missing or damaged, so the segment is being scanned to rebuild it. This is the scan's next read.
+    /// A read that is part of a scan of the whole segment. The scan rebuilds the segment's layout (its table of batch
+    /// locations), because the stored layout is missing or damaged.
     Scan {
         scan: ChunkScan,
         layout: Layout,
@@ -77,8 +80,8 @@ pub(in crate::log) enum Progress {
 }
 
 impl ViewRead {
-    /// Adds `bytes` to the result, trimmed to the requested range. `start` is the position of `bytes` in the virtual
-    /// segment file that readers see, not in the journal file.
+    /// Collects the part of `bytes` that this read still needs. `bytes` is segment data that begins at position
+    /// `start`.
     fn take(&mut self, start: u64, bytes: &Bytes) {
         let end = self.end.min(start + bytes.len() as u64);
         if self.position < end {
@@ -105,8 +108,10 @@ impl Views {
         }
     }
 
-    /// Starts `op`. A read of an adopted segment (a hard-linked journal file), or of such a segment's index, is served
-    /// from the virtual file. Any other operation passes through unchanged.
+    /// Starts the disk operation `op`. Most operations pass through unchanged.
+    ///
+    /// The exception is a read of an adopted segment (a journal file that is reused as a segment), or of its index.
+    /// Such a read returns data that is converted to the normal segment or index format.
     pub fn begin(&mut self, op: DiskOp) -> Progress {
         let DiskOp::Read {
             op: number,
@@ -128,7 +133,8 @@ impl Views {
         }
     }
 
-    /// Continues the read that `event` belongs to. Any other event is returned as it is.
+    /// Handles a disk completion, and resumes the request that was waiting for it. If no request was waiting, returns
+    /// `event` unchanged.
     pub fn handle(&mut self, event: DiskEvent, wall_ms: i64) -> Progress {
         let DiskEvent::Read { op, result } = event else { return Progress::Done(event) };
         match (self.reads.remove(&op), result) {
@@ -241,7 +247,7 @@ impl Views {
         self.go_on(read, layout)
     }
 
-    /// Serves as much of `read` as possible from memory, and requests a disk read if an extent is not cached.
+    /// Continues the request with cached data. Returns the finished result, or the next disk read if data is missing.
     fn go_on(&mut self, mut read: ViewRead, layout: Arc<Layout>) -> Progress {
         if read.is_index {
             read.take(0, &layout.index());

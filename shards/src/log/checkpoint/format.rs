@@ -18,7 +18,7 @@
 //!
 //! | at | bytes | field |
 //! |---:|---:|---|
-//! | 0 | 4 | CRC-32C of the record, computed with the CRC of the previous record (or the header) in this field |
+//! | 0 | 4 | chained CRC-32C of the record (see below) |
 //! | 4 | 4 | length of the rest of the record, in bytes |
 //! | 8 | 16 | topic id |
 //! | 24 | | the other fields of [`LogState`] as varints, in their order |
@@ -27,28 +27,28 @@
 //!
 //! | at | bytes | field |
 //! |---:|---:|---|
-//! | 0 | 4 | CRC-32C of the trailer, computed with the CRC of the last record (or the header) in this field |
+//! | 0 | 4 | chained CRC-32C of the trailer (see below) |
 //! | 4 | 4 | number of records |
 //! | 8 | 4 | kind of [`Resume`]: 1 for `From`, 2 for `Clean` |
 //! | 12 | 8 | file number |
 //! | 20 | 8 | position in the file; 0 for kind 1 |
 //! | 28 | 8 | sequence number of the journal chunk at which recovery starts |
 //!
-//! Each CRC is computed over the previous CRC too, so the trailer's CRC covers all records, their count and their
-//! order. A file that is truncated, or spliced from two checkpoints, is rejected.
+//! To compute a chained CRC, first fill its field with the previous CRC in the file. The trailer's CRC thus covers all
+//! records, their count and their order. A file that is truncated, or spliced from two checkpoints, is rejected.
 //!
 //! Varints are LEB128, and signed numbers are zigzag-coded. Ascending numbers are delta-encoded. A list is a count
 //! followed by that many items. A record holds these varints, in order:
 //! - the partition index;
-//! - the journal position `moved`: chunk number, entry index;
-//! - the journal position `noted`: chunk number minus that of `moved`, entry index;
-//! - the offsets `start`, `end - start`, `high_watermark` and `cleaned`;
+//! - `moved`, the last journal position that the segments reflect: chunk number, entry index;
+//! - `noted`, the last journal position that the other state reflects: chunk number (delta from `moved`), entry index;
+//! - the offsets `start`, `end - start`, `high_watermark` and `cleaned` (the end of the compacted part);
 //! - the list of segments: base offset (delta), end offset minus base offset, generation, size in bytes, max timestamp
 //!   (signed), time of the first append (signed);
 //! - the list of leader epochs: epoch (delta), start offset (delta);
 //! - the list of producers: id, epoch, and a list of batches (first sequence, last sequence, base offset);
-//! - the list `superseded`: the offset `by` (delta), then `before`, encoded like a producer above. If `before` is
-//!   `None`, the epoch is 0 and there are no batches;
+//! - the list of producer undo records (`superseded`): base offset of a batch (delta), the producer's state before that
+//!   batch. The state is encoded as above. An unknown producer has epoch 0 and no batches;
 //! - the transaction state (`ledger`), only if the log has transactions; see `format/ledger.rs`.
 
 mod ledger;
@@ -358,8 +358,9 @@ impl Checkpoint {
     }
 }
 
-/// Verifies the CRC in `bytes[at..at + 4]`. Returns the CRC, or `None` if it is wrong. CRCs are chained: the checksum
-/// covers `bytes` with those four bytes replaced by `before`, the previous CRC in the file.
+/// Verifies the CRC at `bytes[at..at + 4]`. Returns the CRC, or `None` if it is wrong.
+///
+/// CRCs are chained: the checksum is computed as if these four bytes held `before`, the file's previous CRC.
 fn check(bytes: &[u8], at: usize, before: u32) -> Option<u32> {
     let digest_of = |parts: [&[u8]; 3]| {
         let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);

@@ -35,17 +35,17 @@ pub struct Checkpoint {
 pub struct LogState {
     /// The partition that the log belongs to.
     pub partition: PartitionId,
-    /// The segments reflect this log's journal entries up to and including this position, and no later entry.
+    /// The last write-ahead log position that the segment files reflect. The segments contain nothing newer.
     pub moved: Lsn,
-    /// A journal position, never before `moved`. This log's entries up to and including this position have been applied
-    /// to `high_watermark`, `epochs`, `producers`, `superseded` and `ledger`.
+    /// The last write-ahead log position that the high watermark, leader epochs, producers and transactions reflect.
+    /// The position is inclusive, and never before `moved`.
     pub noted: Lsn,
     /// Log start offset; `start <= end`. It may lie inside the first segment.
     pub start: Offset,
     /// Offset after the last record in the segments.
     pub end: Offset,
-    /// The replica's high watermark as of the journal position `noted`. It may exceed `end`, which
-    /// covers only the segments.
+    /// The replica's high watermark. It may exceed the segments' end offset, because the newest records may exist only
+    /// in the write-ahead log.
     pub high_watermark: Offset,
     /// The offset before which compaction has processed every record.
     pub cleaned: Offset,
@@ -55,7 +55,7 @@ pub struct LogState {
     pub epochs: Vec<(LeaderEpoch, Offset)>,
     /// The idempotent producers that the partition tracks, ordered by id.
     pub producers: Vec<ProducerState>,
-    /// Undo records that roll back `producers` if the log is truncated. They are ordered by batch offset.
+    /// Earlier producer states, which are restored if the log is truncated. Ordered by batch offset.
     pub superseded: Vec<Superseded>,
     /// The log's transactions, or `None` if it never had any.
     pub ledger: Option<Box<Ledger>>,
@@ -66,7 +66,7 @@ pub struct LogState {
 pub struct ProducerState {
     /// The id that the producer sets in its batches.
     pub id: ProducerId,
-    /// The producer epoch of `batches`. Batches of older epochs are fenced.
+    /// The producer's current epoch. The partition rejects batches with an older epoch.
     pub epoch: ProducerEpoch,
     /// The producer's last batches, oldest first.
     pub batches: Vec<ProducedBatch>,
@@ -77,9 +77,9 @@ pub struct ProducerState {
 pub struct Superseded {
     /// The producer whose state was replaced.
     pub id: ProducerId,
-    /// Base offset of the batch that changed the producer's state.
+    /// Base offset of the batch that changed the producer's state. Truncating this batch undoes the change.
     pub by: Offset,
-    /// The state to restore if the batch is truncated; `None` if the producer was unknown before the batch.
+    /// The producer's previous state, which a truncation restores. `None` if the producer was unknown until then.
     pub before: Option<ProducerState>,
 }
 

@@ -6,7 +6,7 @@ use crate::log::disk::FileNo;
 use crate::log::journal::LogPosition;
 use crate::log::random::Random;
 
-/// Returns a random number of at most `bits_max` bits. All lengths in bits are equally likely.
+/// Returns a random number of at most `bits_max` bits. The width is chosen at random first, so small values are common.
 fn any(random: &mut Random, bits_max: u32) -> u64 {
     let bits = random.below(bits_max as usize + 1) as u32;
     random.next() & (1_u64.checked_shl(bits).unwrap_or(0).wrapping_sub(1))

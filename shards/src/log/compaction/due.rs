@@ -42,12 +42,12 @@ pub struct Due {
 /// A segment is *dirty* if any of its records has not been compacted yet. A log is due once dirty segments make up the
 /// configured share of its compactable bytes, or once the maximum compaction lag has passed.
 ///
-/// The compactable part ends at the first segment that extends past `stable`, or that has a record younger than the
-/// minimum compaction lag. That segment is excluded.
+/// The compactable part ends before the first segment that:
+/// - extends past the last stable offset, or
+/// - has a record younger than the minimum compaction lag.
 ///
-/// As in Kafka, a record with a future timestamp counts as young, and could block compaction forever. The caller
-/// prevents this. If a segment's max timestamp is missing or too far in the future, the caller replaces it with an
-/// upper bound on the time of the segment's last write.
+/// A timestamp far in the future could block compaction forever, as it can in Kafka. The caller must therefore correct
+/// missing or far-future max timestamps first. The corrected time must be no earlier than the segment's last write.
 pub fn due(log: Sealed<'_>, config: &LogConfig, now_ms: i64) -> Option<Due> {
     if !config.compact {
         return None;

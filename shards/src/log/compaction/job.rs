@@ -53,13 +53,13 @@ pub struct Cleaning {
     under_way: Option<UnderWay>,
     is_cancelled: bool,
     scratch: Scratch,
-    /// Whether an earlier batch was copied uncompacted because it could not be read or rewritten. Such a batch may hold
-    /// an old value of any key, so the job must not remove any later tombstone that lies in the dirty range.
+    /// Whether this job has had to copy a batch without compacting it. That batch may hold an old value of any key, so
+    /// new tombstones after the batch must not expire.
     is_behind_whole: bool,
     /// The remaining rate-limit budget, in bytes. It goes negative if a step overspends. The job then waits for more
     /// credit.
     credit: i64,
-    /// Bytes that the job may still process before it yields to the owner's other work.
+    /// Number of bytes that the job may still process before it yields, so that the calling thread can do other work.
     turn: usize,
     done: Done,
     outcome: Option<Outcome>,
@@ -121,8 +121,8 @@ enum Next {
 }
 
 impl Cleaning {
-    /// Creates a compaction job whose byte budget (its credit) is zero. If there is no dirty segment that it may
-    /// compact, the job ends at once with `Outcome::Nothing`.
+    /// Creates a compaction job. The job is rate-limited, and waits until `credit` grants it a byte budget. If there is
+    /// nothing to compact, the job ends at once with `Outcome::Nothing`.
     ///
     /// # Panics
     /// If the job's segments overlap or are out of order.
@@ -257,13 +257,15 @@ impl Cleaning {
         self.turn = self.window_bytes;
     }
 
-    /// Whether the job has exhausted its byte budget and needs more credit to continue.
+    /// Whether the job has used up the bytes that its rate limit allows so far.
     pub fn owes(&self) -> bool {
         self.credit <= 0
     }
 
-    /// Whether the job is paused until the next call to [`Self::credit`]. If [`Self::owes`] is false, the job has only
-    /// yielded, and a grant of 0 bytes resumes it.
+    /// Whether the job is paused until the next call to [`Self::credit`], which adds to its rate-limit budget. The job
+    /// pauses for one of two reasons:
+    /// - The budget is used up. [`Self::owes`] is then true.
+    /// - The job has yielded the thread to other work. `credit(0)` is then enough to resume the job.
     pub fn wants_credit(&self) -> bool {
         self.outcome.is_none()
             && self.under_way.is_none()
@@ -412,7 +414,7 @@ impl Cleaning {
         }
     }
 
-    /// First pass: adds the keys of a batch to the key-to-offset map.
+    /// Records the newest offset of each key in the batch. This is compaction's first pass.
     fn map(&mut self, frame: &Frame, batch: &[u8], has_batch: bool) {
         self.scratch.clear();
         let is_aborted = self.rule.ledger.aborted_of(&frame.header).is_some();

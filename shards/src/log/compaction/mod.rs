@@ -18,18 +18,23 @@
 //!
 //! - The newest record of each key.
 //! - Records that have no key, that come after the dirty part, or whose key is not in the map.
-//! - Tombstones (records with a key but no value), until their batch's *delete horizon* has passed. The horizon is set
-//!   once, to now + `tombstone_ms`, by the job that removes all older values of the tombstone's key. As in KIP-534, a
-//!   batch with a horizon has attribute bit 6 set and stores the horizon as its base timestamp. Its timestamp deltas
-//!   are then relative to the horizon.
-//! - Transaction markers, as long as records of their transaction remain or a replica is out of sync. After that, a
-//!   marker gets a delete horizon like a tombstone.
-//! - Batches that have a valid CRC but unreadable records (see [`Done::kept_whole`]). Tombstones after such a batch get
-//!   no horizon, because the batch may hold older values of their keys.
-//! - The header of a batch that has lost all its records, in two cases: the batch is an idempotent producer's newest
-//!   batch, or it is the last batch of a new segment. These headers let a scan of the log recover the producer state
-//!   and the end offset. Their timestamps are set to -1, so that a lookup by timestamp never finds them. (Kafka keeps
-//!   the largest timestamp.)
+//! - Tombstones (records with a key but no value), until their delete horizon has passed.
+//! - Transaction markers, while records of their transaction remain or a replica is out of sync. After that, a marker
+//!   expires like a tombstone.
+//! - Batches that have a valid CRC but unreadable records (see [`Done::kept_whole`]).
+//!
+//! The *delete horizon* is the time at which a batch's tombstones expire. The job that removes all older values of
+//! their keys sets the horizon once, to now + `tombstone_ms`. Tombstones after an unreadable batch get no horizon,
+//! because that batch may hold older values. As in KIP-534, the horizon replaces the batch's base timestamp, and
+//! attribute bit 6 is set. Timestamp deltas are then relative to the horizon.
+//!
+//! A batch that loses all its records is removed, but its header stays in two cases:
+//!
+//! - The batch is an idempotent producer's newest. A scan of the log needs the header to recover the producer's state.
+//! - The batch is the last in a new segment. A scan needs the header to recover the end offset.
+//!
+//! Such a header gets timestamps of -1, so that a lookup by timestamp never finds it. Kafka keeps the largest
+//! timestamp.
 //!
 //! A batch keeps its base offset, last offset delta, leader epoch, producer and sequence. Record offsets therefore
 //! never change, and removed records leave offset gaps between and within batches. A batch in which nothing changes is
@@ -79,8 +84,11 @@ pub struct CleanerLimits {
     pub window_bytes: usize,
     /// Maximum decompressed size of a batch's records, in bytes. Larger batches are copied unchanged and unexamined.
     pub decompressed_bytes_max: usize,
-    /// Maximum size of a rewritten batch, in bytes. Recompression can make a batch grow. If the result would exceed
-    /// this limit, the original batch is copied instead. The limit must be at least the journal's maximum batch size.
+    /// Maximum size of a rewritten batch, in bytes. Recompression can make a batch grow. If the batch would grow beyond
+    /// this limit, the original batch is copied instead.
+    ///
+    /// The limit must be at least the size of the largest batch that can be appended
+    /// (`JournalConfig::batch_bytes_max`).
     pub batch_bytes_max: usize,
 }
 
@@ -107,8 +115,8 @@ pub struct Job {
     pub dirty_from: Offset,
     /// Upper bound of the offsets to compact. A segment that extends past this offset is not compacted.
     pub upto: Offset,
-    /// The idempotent producers that the partition tracks. Compaction keeps at least the header of each producer's
-    /// newest batch before `upto`.
+    /// The idempotent producers that the partition tracks. Within the compacted range, each producer's newest batch
+    /// keeps at least its header.
     pub producers: Vec<ProducerState>,
     /// How long a tombstone is kept once its delete horizon is set, in ms (Kafka's `delete.retention.ms`).
     pub tombstone_ms: i64,

@@ -16,7 +16,8 @@ use crate::transaction::ledger::Ledger;
 #[derive(Debug)]
 pub(super) struct Rule {
     pub keys: KeyMap,
-    /// The part of the log that no earlier job has processed. The map `keys` was built from the records in this range.
+    /// The offset range that is being compacted for the first time. Only keys in this range can supersede older
+    /// records.
     pub dirty: std::ops::Range<Offset>,
     pub now_ms: i64,
     pub tombstone_ms: i64,
@@ -24,8 +25,8 @@ pub(super) struct Rule {
     pub batch_bytes_max: usize,
     pub ledger: Ledger,
     pub removes_markers: bool,
-    /// The producers that still need a commit or abort marker in the output. The second pass has kept some records of
-    /// their current transaction, so it must also keep the marker that ends that transaction.
+    /// The producers whose next commit or abort marker must stay, because records of that transaction survived
+    /// compaction.
     pub unmarked: BTreeSet<ProducerId>,
 }
 
@@ -118,9 +119,9 @@ fn emptied(header: &BatchHeader, batch: &[u8], header_stays: bool, out: &mut Vec
 impl Rule {
     /// Decides whether to keep, rewrite or remove the batch in `frame`.
     ///
-    /// - `header_stays`: the batch's header must be kept even if all its records are removed.
-    /// - `is_behind_whole`: this job could not compact an earlier batch, and copied it whole. That batch may still hold
-    ///   an older value of any key.
+    /// - `header_stays`: keep the header even if all records are removed.
+    /// - `is_behind_whole`: an earlier batch could not be compacted. New tombstones must then stay, because the values
+    ///   that they delete may still exist.
     pub fn fate(
         &self,
         frame: &Frame,
@@ -146,7 +147,8 @@ impl Rule {
         self.try_fate(frame, batch, header_stays, is_behind_whole, scratch).unwrap_or(Fate::Whole)
     }
 
-    /// Updates `unmarked` after the second pass has kept a batch. `records` is the number of records left in the batch.
+    /// Tracks which transactions still need their commit or abort marker. Call this for each batch that compaction
+    /// keeps. `records` is the number of records left in the batch.
     pub fn on_kept(&mut self, header: &BatchHeader, records: u32) {
         let Some(producer) = header.transactional() else { return };
         if header.attributes.is_control() {

@@ -1,8 +1,10 @@
-//! Buffers for appended batches. A batch is copied into a buffer once; the disk write and readers share that copy.
+//! Allocates the buffers for journal writes. An appended batch is copied into a buffer once. The disk write and all
+//! readers share that copy.
 //!
-//! A block is one allocation of about 1 MiB. Reference-counted slices are split off its front as it fills. The slices
-//! between two calls of [`Blocks::begin`] form one *chunk*, the unit in which the journal is written. A chunk is
-//! contiguous in memory, and its address is a multiple of [`SECTOR`].
+//! Memory is allocated in *blocks* of about 1 MiB, and handed out as reference-counted slices.
+//!
+//! A *chunk* is the data of one journal write. Each call of [`Blocks::begin`] starts a new chunk. A chunk is contiguous
+//! in memory, and its address is a multiple of [`SECTOR`].
 
 use std::collections::VecDeque;
 
@@ -12,14 +14,14 @@ use crate::log::disk::SECTOR;
 
 /// Size of a block in bytes. Only a batch that needs more gets a larger block.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
-/// A new chunk starts in the current block only if this many bytes are free, which avoids undersized chunks. If the
-/// chunk's maximum length is smaller, room for that length is enough.
+/// Minimum number of free bytes that a block needs to start a large journal write. With less room, the write goes to a
+/// new block instead of being cut short.
 const BLOCK_REST_MIN: usize = 64 * 1024;
 /// Maximum number of full blocks that are kept for reuse. Reuse avoids the page faults of a fresh allocation, which
 /// cost more than copying the batches into the block.
 const USED_MAX: usize = 1024;
-/// Target size of the reuse pool, in blocks. While the pool is larger, one unused block is freed each time the current
-/// block is replaced.
+/// Target number of memory blocks that are kept for reuse. Surplus blocks are freed gradually, one for each block that
+/// fills up.
 const FREE_MAX: usize = 32;
 /// Maximum number of blocks that a search of the reuse pool checks, oldest first. If only the oldest block were
 /// checked, a slow reader could prevent all reuse by holding that block.
@@ -31,8 +33,8 @@ pub(super) struct Blocks {
     current: BytesMut,
     /// Size that was requested for the block `current`, in bytes.
     current_bytes: usize,
-    /// The used-up blocks that wait to be reused, oldest first. All data has been split off each `BytesMut`, so it is
-    /// empty, but it keeps its block allocated.
+    /// Blocks that wait for reuse, oldest first. A block is reusable once all slices of it have been dropped. Each
+    /// entry is a zero-length slice that only keeps the allocation alive.
     used: VecDeque<BytesMut>,
 }
 
@@ -50,7 +52,8 @@ impl Blocks {
         room.min(len_max)
     }
 
-    /// Returns the buffer to write to. It holds the bytes that were written but not split off yet.
+    /// Returns the buffer in which the next journal write is assembled. The caller appends bytes, and takes them out
+    /// with `split`.
     pub fn current(&mut self) -> &mut BytesMut {
         &mut self.current
     }

@@ -124,7 +124,7 @@ pub(super) struct FileHeader {
     pub shard: ShardId,
     pub journal: u64,
     pub file: FileNo,
-    /// The oldest file that was still needed when this header was written; `oldest <= file`.
+    /// The oldest journal file that crash recovery needed when this header was written; `oldest <= file`.
     pub oldest: FileNo,
     /// Sequence number of the file's first chunk.
     pub first: u64,

@@ -22,16 +22,16 @@ pub enum OnDamage {
 pub struct JournalConfig {
     /// The shard that owns the journal.
     pub shard: ShardId,
-    /// The id to use if a new journal is created. Recovery checks the id in each header to reject files of another
-    /// journal. The driver picks the id at random. A client thus cannot guess it, and cannot craft records that
-    /// recovery would mistake for a chunk header.
+    /// The id to use if a new journal is created. Recovery accepts only headers that carry the journal's id.
+    ///
+    /// The id must be random, so that a client cannot forge such a header inside a record.
     pub new_journal: u64,
     /// Size of a journal file in bytes, a multiple of [`SECTOR`].
     pub file_bytes: u64,
     /// Maximum size of an appended batch, in bytes. A batch of this size must fit into one journal file.
     pub batch_bytes_max: usize,
-    /// Maximum size of a chunk (a group of entries that are written together), in bytes. It must be a multiple of
-    /// [`SECTOR`]. A batch that is too large for this limit gets a larger chunk.
+    /// Soft limit on the size of one journal write, in bytes; a multiple of [`SECTOR`]. A single large batch may exceed
+    /// the limit.
     pub chunk_bytes_max: usize,
     /// Maximum delay between an append with [`Urgency::Lazy`](super::Urgency::Lazy) and the start of its flush.
     pub flush_interval: Duration,
@@ -43,11 +43,12 @@ pub struct JournalConfig {
     pub backlog_bytes_max: usize,
     /// Maximum number of obsolete journal files that are kept for recycling.
     pub spare_files_max: usize,
-    /// Whether recovery fails or truncates the journal when flushed bytes are damaged.
+    /// What recovery does when it finds damage in flushed data: fail, or truncate the journal.
     pub on_damage: OnDamage,
 }
 
-/// Appends are refused once the unflushed bytes exceed this multiple of [`JournalConfig::backlog_bytes_max`].
+/// The hard limit on unflushed bytes, as a multiple of [`JournalConfig::backlog_bytes_max`]. Above the hard limit,
+/// appends are refused.
 pub const OVERLOAD_FACTOR: usize = 2;
 
 impl JournalConfig {

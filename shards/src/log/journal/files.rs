@@ -1,20 +1,21 @@
-//! The files of a running journal: which are needed, which can be reused, and which is created next.
+//! Tracks the files of a running journal: which are needed, which can be reused, and which is created next.
 //!
-//! This module is pure and owned by the writer. File numbers only grow. At most one file creation and one file removal
-//! are in progress at a time. A file goes through these states:
-//! - *ready*: chunks may be written to it.
-//! - *begun*: it holds a chunk.
-//! - *spare*: recovery no longer needs it. It will be recycled under a new number, or removed.
+//! This module does no I/O, and the journal's writer owns its state. File numbers only grow. At most one file creation
+//! and one file removal are in progress at a time. A file goes through these states:
+//! - *ready*: chunks (the units of journal writes) may be written to the file.
+//! - *begun*: the file holds a chunk.
+//! - *spare*: recovery no longer needs the file. The file will be recycled under a new number, or removed.
 //!
-//! A full file may be *adopted*: hard-linked into a partition's folder as a segment. Recycling would overwrite the
-//! segment's data, so the journal unlinks an adopted file instead. When retention deletes the segment, the file may
-//! come back as a spare under its old number. After a restart, this module no longer knows which files were adopted. As
-//! a safeguard, the disk driver refuses to recycle any file that has a second hard link.
+//! A full file may be *adopted*: hard-linked into a partition's folder as a segment. The journal later unlinks such a
+//! file, because recycling would overwrite the segment. When retention drops the segment, the segment's link may be
+//! moved back into the journal's folder as a spare.
 //!
-//! Each file header has a field `oldest`: the number of the oldest file that was still needed when the header was
-//! written. If there is no checkpoint, recovery starts at that file, and reports data loss if the file is missing. A
-//! spare must therefore stay until a durable header names a later file as `oldest`. Only then is the spare recycled or
-//! removed. If a removed file reappears after a crash, it becomes a spare again.
+//! After a restart, this module no longer knows which files were adopted. As a safeguard, the disk driver refuses to
+//! recycle any file that has a second hard link.
+//!
+//! Without a checkpoint, recovery starts at the file that the file headers name as `oldest`. If that file is missing,
+//! recovery reports data loss. So spare 5, for example, must stay until a durable header says `oldest >= 6`. If a
+//! removed file reappears after a crash, it becomes a spare again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -27,8 +28,8 @@ use crate::time::Instant;
 /// Delay after a failure before the next attempt to create a journal file.
 const MAKE_RETRY: Duration = Duration::from_secs(1);
 
-/// A sentinel file size for a file that must never be written again. The file then appears to have the wrong size, and
-/// such files are removed or replaced rather than reused.
+/// A fake file size that marks a journal file as never to be written again. The mark works because files of the wrong
+/// size are never recycled.
 pub(super) const UNUSABLE: u64 = 0;
 
 /// A journal file that holds at least one chunk.
@@ -37,16 +38,16 @@ pub(super) struct Begun {
     pub file: FileNo,
     /// Sequence number of the file's first chunk.
     pub sequence: u64,
-    /// The oldest file that was still needed when the header of this file was written.
+    /// The `oldest` field of this file's header: the first file to replay if recovery has no checkpoint.
     pub oldest: FileNo,
 }
 
 #[derive(Debug)]
 pub(super) struct FoundFiles {
-    /// The files numbered `oldest` or higher, with their sizes in bytes. Files that come after the end of the journal
-    /// may not have the configured size.
+    /// The journal files that are in use or preallocated, with their sizes in bytes. Files after the end of the
+    /// journal may have the wrong size, or the marker size `UNUSABLE`.
     pub ready: BTreeMap<FileNo, u64>,
-    /// The files in `ready` that hold valid chunks, ordered by number.
+    /// The non-obsolete journal files that hold valid data, ordered by file number.
     pub begun: Vec<Begun>,
     /// Files before `oldest`, which recovery does not need, with their sizes in bytes.
     pub spares: BTreeMap<FileNo, u64>,
@@ -57,31 +58,34 @@ pub(super) struct FoundFiles {
 pub(super) struct Files {
     bytes: u64,
     spares_max: usize,
-    /// Whether full journal files are currently being hard-linked as segments instead of recycled.
+    /// Whether partitions are currently *adopting* full journal files, that is, keeping them as segments. Adopted files
+    /// cannot be recycled.
     pub is_adopting: bool,
     /// Whether the most recent file was created so late that writes had to wait for it. If so, the next file skips
     /// zero-filling to be ready sooner.
     pub was_late: bool,
-    /// The fully allocated files that are in use or ready for use, with their sizes in bytes. They include
-    /// the files in `begun`.
+    /// The fully allocated journal files, with their sizes in bytes. The map holds both the files that contain needed
+    /// data and the empty files that are ready for writing.
     ready: BTreeMap<FileNo, u64>,
     /// The files that hold chunks, ordered by number, with their sizes in bytes.
     begun: VecDeque<(Begun, u64)>,
-    /// Total size of the files in `begun` except the last one, in bytes.
+    /// Total size in bytes of the journal files that recovery needs, except the file that is being written.
     full_bytes: u64,
-    /// The oldest file that recovery still needs. Earlier files have been released and are not in `ready` or `begun`.
+    /// The oldest file that recovery still needs. Earlier files wait to be recycled or removed.
     oldest: FileNo,
-    /// Files before `oldest`, which recovery no longer needs, with their sizes in bytes.
+    /// The obsolete files that wait to be recycled or removed, with their sizes in bytes. Recovery no longer needs
+    /// them.
     spares: BTreeMap<FileNo, u64>,
-    /// Files that hold chunks but whose headers may not be durable yet, ordered by number.
+    /// The files whose header is not yet known to be durable, ordered by number. Once a header is durable, the files
+    /// before its `oldest` field can be recycled or removed.
     announced: VecDeque<Begun>,
-    /// Each file header names the oldest file that was still needed. This is the highest such file number in any
-    /// durable header. Recovery never starts at an earlier file, even without a checkpoint. Only spares with a lower
-    /// number may be recycled or removed.
+    /// Only files with a lower number may be recycled or removed. Recovery never needs such files, even without a
+    /// checkpoint.
+    ///
+    /// The value is the highest `oldest` field in any durable file header.
     free_below: FileNo,
-    /// File numbers that may already be taken by an unusable file on disk. A new file with such a number must be
-    /// created with [`DiskOp::Prepare`], which replaces an existing file. Recycling would not work: it renames a spare,
-    /// and that rename must not overwrite a file.
+    /// File numbers whose name may already be taken by an unusable file. These files must be created with
+    /// [`DiskOp::Prepare`], which replaces an existing file. Recycling cannot replace a file.
     misfits: BTreeSet<FileNo>,
     making: Option<Making>,
     removing: Option<(OpNo, FileNo)>,
@@ -170,8 +174,10 @@ impl Files {
         *self.ready.get_mut(&file).expect("a file is adopted before it is released") = UNUSABLE;
     }
 
-    /// Whether the journal can take `file` back as a spare. The file was hard-linked as a segment, and that segment has
-    /// been deleted. The file's number must be unused, and there must be room for another spare.
+    /// Whether a former journal file, since used as a segment, can be taken back for recycling. This requires that:
+    /// - Recovery will never look for this file number.
+    /// - The number is not in the recycling pool, and no removal or rename of it is in flight.
+    /// - The recycling pool has room.
     pub fn wants_back(&self, file: FileNo) -> bool {
         let is_taken = self.spares.contains_key(&file)
             || self.removing.is_some_and(|(_, removing)| removing == file)
@@ -211,10 +217,10 @@ impl Files {
         }
     }
 
-    /// Returns the file at which recovery must start in order to replay chunk `sequence`.
+    /// Returns the file at which recovery must start in order to replay the write numbered `sequence`.
     ///
-    /// Only files whose first chunk is durable are candidates. The result is the newest candidate that begins at or
-    /// before `sequence`, or else the oldest candidate. It is `None` if there is no candidate.
+    /// `flushed` is the number of the last durable write. Recovery can start only in a file whose first write is
+    /// durable. Returns `None` if there is no such file.
     pub fn resume_from(&self, sequence: u64, flushed: u64) -> Option<Resume> {
         let begins = |max: u64| self.begun.iter().rev().find(|(b, _)| b.sequence <= max);
         let oldest = || self.begun.front().filter(|(b, _)| b.sequence <= flushed);
@@ -276,9 +282,9 @@ impl Files {
         None
     }
 
-    /// Chooses how to create `file`. Returns `None` if the creation should wait, for one of two reasons:
-    /// - A spare is about to become recyclable. Recycling is faster than zero-filling a new file.
-    /// - No spare can be recycled, and the removal of surplus files has fallen behind.
+    /// Decides whether to create `file` by recycling or by allocating. Returns `None` to postpone the allocation if:
+    /// - An old file will soon be recyclable. Recycling is faster than zero-filling a new file.
+    /// - File removals have fallen behind. Allocations must not outpace removals.
     fn way_to_make(&self, file: FileNo) -> Option<Way> {
         if self.misfits.contains(&file) {
             return Some(Way::Prepare);
@@ -291,8 +297,8 @@ impl Files {
         }
     }
 
-    /// Returns the oldest spare file that may be recycled or removed and whose size matches. A size matches if
-    /// `suits(size, configured file size)` is true.
+    /// Returns the oldest file that is safe to recycle or remove, and that passes the filter `suits`. The filter
+    /// receives the file's size and the configured size.
     fn free_spare(&self, suits: impl Fn(u64, u64) -> bool) -> Option<FileNo> {
         let mut free = self.spares.range(..self.free_below);
         free.find(|&(_, &bytes)| suits(bytes, self.bytes)).map(|(&file, _)| file)
@@ -306,16 +312,16 @@ impl Files {
         misfit.or_else(|| self.free_spare(|_, _| is_too_many))
     }
 
-    /// Whether a spare can soon be recycled to create the file `wanted`. A spare becomes recyclable once a durable file
-    /// header marks it as obsolete, so this method checks the headers that are still being written. Only the headers of
-    /// files before `wanted` count, because the others cannot be written until `wanted` exists.
+    /// Whether a pending write will make an old file recyclable as `wanted`, once the write is durable.
     fn frees_soon(&self, wanted: FileNo) -> bool {
+        // Only the headers of files before `wanted` count. Later headers cannot be written until `wanted` exists.
         let on_its_way = self.announced.iter().rev().find(|begun| begun.file < wanted);
         on_its_way
             .is_some_and(|begun| self.spares.range(..begun.oldest).any(|(_, &bytes)| bytes == self.bytes))
     }
 
-    /// Whether the last attempt to create a file failed. Until a retry succeeds, only existing files can take chunks.
+    /// Whether the last attempt to create a file failed. Until a retry succeeds, the journal can only fill its existing
+    /// files.
     pub fn cannot_be_made(&self) -> bool {
         self.again_at.is_some()
     }

@@ -1,5 +1,7 @@
-//! This module tracks the chunk positions in each journal file, so that a full file can become a segment without being
-//! read. The module does no I/O.
+//! Remembers the byte range of each write in the journal files. This module does no I/O.
+//!
+//! A full journal file may become a segment. With these ranges, the segment's index can be built without reading the
+//! file.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -7,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use super::LogPosition;
 use crate::log::disk::{FileNo, SECTOR};
 
-/// The chunk positions in one journal file. A file is tracked only if its first chunk was written after the last
+/// The byte ranges of all writes in one journal file. Available only for files that were started after the last
 /// restart.
 #[derive(Debug)]
 pub(in crate::log) struct FilledFile {
@@ -31,14 +33,13 @@ impl FilledFile {
     }
 }
 
-/// The chunk positions of recent journal files, oldest file first. A file is added with its first chunk, and removed by
-/// `take_full` or `release`.
+/// Remembers where each write lies in the recent journal files, oldest file first. A file is forgotten when `take_full`
+/// returns it, or when the journal no longer needs it.
 #[derive(Debug, Default)]
 pub(super) struct Filling(VecDeque<FilledFile>);
 
 impl Filling {
-    /// Records where the chunk with the number `sequence` lies. `at` is its file and start position, and `end` is its
-    /// end position in that file.
+    /// Records that the journal write numbered `sequence` starts at `at`, and ends at byte `end` of the same file.
     pub fn on_sealed(&mut self, sequence: u64, at: LogPosition, end: u64) {
         if at.position == SECTOR as u64 {
             self.0.push_back(FilledFile { file: at.file, first: sequence, ends: Vec::new() });
@@ -48,8 +49,10 @@ impl Filling {
         }
     }
 
-    /// Removes and returns the oldest file if it is full. A file counts as full once the next file's first chunk is
-    /// durable. Until then, the journal could resume writing in the file after a crash.
+    /// Removes and returns the oldest file, once its successor's first write is durable. Until then, the journal could
+    /// append to the oldest file again after a crash.
+    ///
+    /// `flushed` is the sequence number of the last durable write.
     pub fn take_full(&mut self, flushed: u64) -> Option<FilledFile> {
         self.0.get(1).filter(|next| next.first <= flushed)?;
         self.0.pop_front()

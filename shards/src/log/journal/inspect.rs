@@ -1,7 +1,6 @@
-//! This module exposes the parts of the journal format that inspection tools may read. It does no I/O.
+//! Parses journal file headers for inspection tools. This module does no I/O.
 //!
-//! Chunks and entries are not exposed. To see them, a tool passes the files to a [`super::Journal`], which reports what
-//! recovery would find at startup.
+//! To list a journal's entries, a tool runs recovery with a [`super::Journal`] and reads the replay events.
 
 use super::chunk::{BadFileHeader, FILE_MAGIC, FileHeader};
 use crate::ids::ShardId;
@@ -17,10 +16,10 @@ pub struct JournalFile {
     pub shard: ShardId,
     /// The journal's id, chosen at random when the journal was created.
     pub journal: u64,
-    /// The number that the file had when this header was written. If the file's name now has another number, the file
-    /// was recycled and has not been written to since. All its content is then stale.
+    /// The file number stored in the file's header. If it differs from the number in the file name, the file was
+    /// recycled and holds only stale data.
     pub file: FileNo,
-    /// The oldest file that was still needed when the header was written.
+    /// The oldest journal file that crash recovery needed when this file was started.
     pub oldest: FileNo,
     /// Sequence number of the file's first chunk.
     pub first: u64,

@@ -38,18 +38,19 @@ pub enum Urgency {
 pub struct Placed {
     /// The batch as it is stored, with its base offset and leader epoch. It shares its buffer with the disk write.
     pub bytes: Bytes,
-    /// The batch's flush position. The batch is durable once [`JournalEvent::Flushed`] reports this marker or a higher
-    /// one.
+    /// The sequence number of the journal write that holds the batch. The batch is durable once
+    /// [`JournalEvent::Flushed`] reports this number or a higher number.
     pub marker: Marker,
     /// The batch's position in the journal.
     pub lsn: Lsn,
 }
 
-/// The journal position of an appended [`Note`]: a truncation, new log start or log deletion.
+/// The position at which a [`Note`] was appended to the journal. A note records a truncation, a new log start or the
+/// deletion of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Noted {
-    /// The entry's flush position. The entry is durable once [`JournalEvent::Flushed`] reports this marker or a higher
-    /// one.
+    /// The sequence number of the journal write that holds the entry. The entry is durable once
+    /// [`JournalEvent::Flushed`] reports this number or a higher number.
     pub marker: Marker,
     /// The entry's position in the journal.
     pub lsn: Lsn,
@@ -100,7 +101,7 @@ pub enum JournalEvent {
     Recovered(RecoveryReport),
     /// Every chunk up to `upto` is durable.
     Flushed {
-        /// The end of the last durable chunk.
+        /// The sequence number of the last durable chunk. A chunk is the data of one journal write.
         upto: Marker,
     },
     /// [`over_backlog`](super::Journal::over_backlog) has changed from `true` to `false`.
@@ -141,8 +142,8 @@ pub struct Cut {
     pub position: u64,
     /// Why the bytes at `position` were rejected.
     pub reason: CutReason,
-    /// Total size in bytes of the chunks found after the truncation point. A chunk counts if its header is readable.
-    /// Old content of recycled files does not count.
+    /// Number of bytes of recognizable journal writes that were discarded after the truncation point. Stale data from
+    /// before a file was recycled is excluded.
     pub bytes_after: u64,
     /// Whether acknowledged batches were lost. This is possible only with
     /// [`OnDamage::Truncate`](super::OnDamage::Truncate).
@@ -152,7 +153,7 @@ pub struct Cut {
 /// Why recovery did not accept the bytes where the next chunk should be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CutReason {
-    /// The next chunk was not written, but a later one was.
+    /// The journal has a gap: a write is missing, but a later write reached the disk.
     Missing,
     /// The file's header is missing or damaged, belongs to another file, or does not match the file's first chunk.
     FileHeader,
@@ -163,8 +164,8 @@ pub enum CutReason {
     Misplaced,
     /// The chunk's sequence number is not the previous chunk's plus one.
     Sequence,
-    /// The chunk is stale data that a previous recovery discarded. Its incarnation (a number that increases with each
-    /// restart) is lower than that of the preceding chunk.
+    /// The data predates a restart, but follows data written after that restart. A previous recovery rejected the data
+    /// without erasing it.
     EarlierLife,
     /// An entry of the chunk is damaged.
     Entry,

@@ -145,8 +145,10 @@ impl Journal {
         }
     }
 
-    /// Returns the sequence number up to which recovery knows all chunks to be durable. A power failure before the end
-    /// of recovery may lose later chunks, even if they were replayed. Returns 0 once recovery has ended.
+    /// Returns the sequence number of the last replayed write that is known to be durable, or 0 after recovery.
+    ///
+    /// All earlier writes are durable too. Later writes may exist only in the page cache, so a power failure can still
+    /// lose them.
     pub fn replayed_durably(&self) -> u64 {
         match &self.phase {
             Phase::Recovering(recovery) => recovery.confirmed(),
@@ -160,9 +162,10 @@ impl Journal {
         self.is_replay_paused = pause;
     }
 
-    /// Returns the next disk operation. Group commits are formed in this call. After each round of inputs, the caller
-    /// must call `poll_event` until it returns `None`, and then do the same with this method. Recovery issues no
-    /// operation while events are pending, so the event queue stays bounded.
+    /// Returns the next disk operation. This call groups the pending appends into one write (group commit).
+    ///
+    /// After each round of inputs, first drain `poll_event`, then drain this method. Recovery waits until all events
+    /// are drained, which bounds the event queue.
     pub fn poll_op(&mut self, now: Instant) -> Option<DiskOp> {
         match &mut self.phase {
             Phase::Recovering(recovery) if self.events.is_empty() && !self.is_replay_paused => {
@@ -222,15 +225,19 @@ impl Journal {
         }
     }
 
-    /// Returns where recovery must start in order to replay `lsn` and everything after it, or `None` until the journal
-    /// is recovered. Normally this is the start of the file that holds `lsn`. While that file's first chunk is not yet
-    /// durable, an earlier position is returned.
+    /// Returns where recovery must start in order to replay everything from `lsn` on. Returns `None` until the journal
+    /// is recovered.
+    ///
+    /// This is normally the start of the file that holds `lsn`. If nothing in that file is durable yet, an earlier
+    /// position is returned, because a crash could leave the file empty.
     pub fn resume_from(&self, lsn: Lsn) -> Option<Resume> {
         Some(self.writer.as_ref()?.resume_from(lsn))
     }
 
-    /// Returns the fields of [`Resume::Clean`]: the position and the sequence of the first chunk to write after a
-    /// restart. Returns `None` until the journal has stopped.
+    /// Returns where the stopped journal ends, or `None` if the journal has not stopped yet.
+    ///
+    /// The result is the file position and the sequence number of the next journal write. The final checkpoint stores
+    /// both as [`Resume::Clean`], so that the next run can continue there.
     pub fn end(&self) -> Option<(LogPosition, u64)> {
         self.writer.as_ref()?.end()
     }
@@ -243,13 +250,14 @@ impl Journal {
         }
     }
 
-    /// Returns the journal's size in bytes, from the start of the oldest unreleased file to the position of the next
-    /// entry.
+    /// Returns the size in bytes of the part of the journal that recovery still needs. The part begins at a file's
+    /// start, and ends after the last entry.
     pub fn live_bytes(&self) -> u64 {
         self.writer.as_ref().map_or(0, |writer| writer.live_bytes())
     }
 
-    /// Returns a position that is at or after the last entry, and before every future entry.
+    /// Returns the journal's current end. Existing entries have positions `<=` the result, and future entries have
+    /// greater positions.
     pub fn last_lsn(&self) -> Lsn {
         match (&self.phase, &self.writer) {
             (Phase::Recovering(recovery), _) => recovery.last_lsn(),
@@ -275,9 +283,13 @@ impl Journal {
         self.writer.as_ref().map_or_else(JournalStats::default, |writer| writer.stats())
     }
 
-    /// Whether backpressure is needed: too many bytes are unflushed, the disk is full, or a write is waiting for a new
-    /// journal file. If so, the caller should not acknowledge [`Urgency::Lazy`] appends until
-    /// [`JournalEvent::BacklogCleared`] is reported.
+    /// Whether the caller should slow down producers because the journal's writes lag behind. The possible causes are:
+    /// - Too many bytes are unflushed.
+    /// - The disk is full.
+    /// - A write is waiting for a new journal file.
+    ///
+    /// To slow them down, hold back the acknowledgements of [`Urgency::Lazy`] appends until
+    /// [`JournalEvent::BacklogCleared`]. Other appends already wait for the disk.
     pub fn over_backlog(&self) -> bool {
         match (&self.phase, &self.writer) {
             (Phase::Running, Some(writer)) => writer.over_backlog(),
@@ -295,14 +307,18 @@ impl Journal {
         self.writer.as_ref().is_some_and(|writer| writer.cannot_grow())
     }
 
-    /// Returns the next journal file that has become full. Files that already held a chunk before the last restart are
-    /// never returned.
+    /// Returns the next journal file that has become full, with the position of each write in the file.
+    ///
+    /// These positions are tracked only in memory. A file whose first write happened before the last restart is
+    /// therefore never returned.
     pub(super) fn poll_full_file(&mut self) -> Option<FilledFile> {
         self.running()?.take_full_file()
     }
 
-    /// Tells the journal whether *adoption* is active: full journal files are hard-linked as segments instead of being
-    /// recycled. During adoption the journal must keep creating new files, so it does not zero-fill them.
+    /// Tells the journal whether its full files are currently being *adopted*, that is, hard-linked as segments.
+    ///
+    /// An adopted file cannot be recycled, so the journal must create a new file in its place. To create files fast
+    /// enough, the journal skips zero-filling while `is_adopting` is set.
     pub(super) fn set_adopting(&mut self, is_adopting: bool) {
         if let Some(writer) = self.running() {
             writer.files.is_adopting = is_adopting;
@@ -315,14 +331,18 @@ impl Journal {
         self.writer.as_mut().expect("a full file has a writer").files.mark_adopted(file);
     }
 
-    /// Checks whether the file of a deleted segment is a former journal file that can be recycled. `sector` is the
-    /// file's first sector. Returns the file's former journal file number, or `None` if the journal cannot use it.
+    /// Checks whether the journal can recycle a segment file that its partition no longer needs. Only a segment that
+    /// began as one of this journal's files qualifies.
+    ///
+    /// `sector` is the file's first sector. Returns the file's original number, or `None` if the journal cannot use the
+    /// file.
     pub(super) fn wants_back(&mut self, sector: &[u8]) -> Option<FileNo> {
         let (header, writer) = (chunk::FileHeader::parse(sector).ok()?, self.running()?);
         (header.journal == writer.journal_id() && writer.files.wants_back(header.file)).then_some(header.file)
     }
 
-    /// Puts a deleted segment's file back into the journal's pool of recyclable files.
+    /// Adds `file` to the recycling pool. The file is a former journal file that a partition used as a segment and no
+    /// longer needs.
     pub(super) fn take_back(&mut self, file: FileNo) {
         if let Some(writer) = self.running() {
             writer.files.take_back(file);

@@ -1,4 +1,4 @@
-//! The states that a chunk passes through from its first entry to its flush. The writer owns these types, which do no
+//! Types that track one journal write, called a *chunk*, from its first entry until it is durable. This module does no
 //! I/O.
 
 use bytes::{Bytes, BytesMut};
@@ -32,8 +32,8 @@ pub(super) struct Open {
 pub(super) struct Chunk {
     pub sequence: u64,
     pub file: FileNo,
-    /// Position at which the write begins. This is the position of the chunk, or 0 for a file's first chunk, which is
-    /// written together with the file's header.
+    /// Byte position in `file` at which the disk write begins. For a file's first chunk the position is 0, because the
+    /// write includes the file header.
     pub position: u64,
     /// Total size of the entries, in bytes.
     pub bytes: usize,

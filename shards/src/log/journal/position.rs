@@ -11,8 +11,7 @@ pub struct LogPosition {
     pub position: u64,
 }
 
-/// The sequence number of a chunk, used to track flush progress. "Flushed up to a marker" means that the journal is
-/// flushed to the end of that chunk.
+/// The sequence number of a journal write, used to track how far the journal is flushed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Marker(pub u64);
 

@@ -1,69 +1,94 @@
-//! Journal recovery: finds where the log begins and ends in the journal files, and replays what lies between. In this
-//! module, *the log* is the journal's sequence of valid chunks, not a partition's log.
+//! Journal recovery: finds where the log begins and ends in the journal files, and replays what lies between.
 //!
 //! This module does no I/O and reads no clock. Memory is bounded by one read of [`READ_BYTES`], or by one chunk if that
 //! is larger.
 //!
-//! Each chunk carries a sequence number and an *incarnation*, which identifies the run that wrote the chunk and grows
-//! with each restart. Recovery accepts chunks as long as they are complete, their sequences are consecutive and their
-//! incarnations never decrease. It continues in the next file if that file begins with the expected chunk. The log ends
-//! at the first chunk that fails these checks. That chunk was never reported flushed, so it is dropped as a whole.
+//! # Terms
 //!
-//! Where the log begins depends on the checkpoint:
+//! - A *chunk* is a group of journal entries that are written together. Each chunk has a sequence number.
+//! - *The log* is the journal's series of valid chunks, not a partition's log.
+//! - An *incarnation* is one run of the journal. Its number grows with each restart and is stored in every chunk.
+//! - A *leftover* is a chunk that remains in a recycled file from the file's previous use. A recycled file gets a new
+//!   number, so a leftover is recognized by the outdated file number in its header.
+//! - An *orphan* is a chunk that a crash left after the end of the log. An orphan carries its file's current number.
+//!
+//! # Where the log begins
+//!
 //! - Without a checkpoint, the log begins at the first chunk of the oldest file that is still needed. Each file header
 //!   has a field `oldest`, which names the oldest file needed when the header was written. Recovery takes the highest
 //!   value. That file must exist: no file is recycled or removed until a durable header names a later file as `oldest`.
 //! - With [`Resume::From`], the log begins at the first chunk of the file that the checkpoint references. This chunk
 //!   was durable when the checkpoint was made.
-//! - With [`Resume::Clean`], the log begins at the end position that the checkpoint recorded. If no later incarnation
-//!   has written anything there, nothing else is read; see below.
+//! - With [`Resume::Clean`], the log begins at the end position that the checkpoint recorded.
 //!
-//! Files before the one in which the log begins are *spares*. They are not needed, and nothing in them is replayed.
+//! Files before the log's first file are *spares*. Nothing in a spare is replayed.
 //!
-//! In a recycled file, stale chunks from the file's previous use remain after the new chunks. These *leftovers* are
-//! recognized by their old file number, since a recycled file always gets a new number. They are neither part of the
-//! log nor evidence of damage. The end of the log is certain if the next bytes are zeros or a leftover's header. Any
-//! other bytes may be the middle of a leftover, or a torn or damaged chunk. Recovery cannot tell which, so it reports
-//! them as torn or damaged.
+//! # Where the log ends
 //!
-//! A crash can also leave chunks after the end of the log that carry the file's current number. These old chunks stay
-//! on disk but must never be replayed. Zeros, leftovers or chunks of earlier incarnations may lie between the log's
-//! end and an old chunk. In all these cases, three rules keep the old chunk from being replayed:
-//! - Recovery scans everything after the end for the headers of old chunks. It then picks a new incarnation that is
-//!   higher than any in these headers, in the file headers or in the checkpoint.
-//! - The new incarnation first writes an empty chunk at the end, the *barrier*, and writes nothing else until the
-//!   barrier is durable. Any old chunk after the new ones therefore has a lower incarnation, and replay stops there.
-//!   This holds even if later writes happen to supply the missing bytes of a torn old chunk. The barrier is needed even
-//!   if recovery found no old chunk, since unrecognized bytes may be part of one. Only a journal without any file needs
-//!   no barrier.
-//! - Replay never crosses a gap, because the chunk after the gap does not have the expected sequence.
+//! Recovery accepts a chunk if all of this is true:
+//! - The chunk is complete.
+//! - Its sequence number directly follows that of the previous chunk.
+//! - Its incarnation is not lower than that of the previous chunk.
+//!
+//! Recovery continues in the next file if that file begins with the expected chunk. The log ends at the first chunk
+//! that fails the checks. Unless the journal is damaged, that chunk was never reported flushed. The chunk is dropped as
+//! a whole.
+//!
+//! If zeros or a leftover's header follow the log, the end is normal. Recovery reports any other bytes as torn or
+//! damaged, although they may just be the middle of a leftover.
 //!
 //! A torn write cannot make a leftover look like a current chunk. The CRC of a chunk's header covers the file number,
-//! the incarnation and the sequence. The CRCs of its entries are seeded with the incarnation and the sequence.
+//! the incarnation and the sequence number. The CRCs of the entries are seeded with the last two of these.
 //!
-//! After a clean stop, recovery can skip the scan past the end. The stopped incarnation had made all its chunks
-//! durable, and all other chunks on disk are older. So the checkpoint already records the highest incarnation, unless a
-//! later one has run since. A later incarnation would have written its barrier exactly at the end, before anything
-//! else. (If that write was torn, the next run writes the same bytes again.) Recovery therefore expects zeros, a
-//! leftover or a whole barrier at the end. Anything else may be a damaged barrier, and recovery then scans all later
-//! bytes as usual. This is rare, since a clean stop writes zeros after its last chunk.
+//! If only the process crashed, the last chunks may be readable although they were never synced. Recovery replays these
+//! chunks too, so it syncs their files before it reports completion. Recovery itself writes nothing.
 //!
-//! Recovery itself writes nothing. So a crash during recovery, or before the barrier is durable, changes nothing.
+//! # Why orphans are never replayed
 //!
-//! *Damage* is the loss of flushed bytes. A chunk found after the end of the log proves damage if all of this is true:
-//! - It carries its file's current number.
-//! - Its incarnation is at least that of the last good chunk. The header of an older chunk proves nothing: it describes
-//!   chunks that a previous recovery has already truncated.
-//! - Its header says that the first missing chunk was already durable.
+//! Orphans stay on disk, and the log may later grow until it reaches one. An orphan may lie anywhere after the end,
+//! even behind zeros, leftovers or other orphans. Three rules keep every orphan out of the log:
+//!
+//! 1. Recovery scans all bytes after the end for the headers of orphans. The new incarnation gets a higher number than
+//!    any found in a chunk header, a file header or the checkpoint.
+//! 2. The new incarnation first writes an empty chunk, the *barrier*, at the end of the log. Nothing else is written
+//!    until the barrier is durable. A crash before that point changes nothing.
+//! 3. Replay never crosses a gap, because the chunk after a gap has the wrong sequence number.
+//!
+//! Any later replay passes the barrier before it reaches an orphan. The orphan has a lower incarnation than the
+//! barrier, so the replay stops there. This holds even if new writes happen to supply the missing bytes of a torn
+//! orphan.
+//!
+//! The barrier is needed even if the scan found no orphan, since unrecognized bytes may be part of an orphan. Only a
+//! journal without any file needs no barrier.
+//!
+//! # After a clean stop
+//!
+//! A clean stop makes all chunks durable, and its checkpoint records the highest incarnation on disk. Recovery can
+//! therefore skip the scan of rule 1, unless a later incarnation has written something. That incarnation's first write
+//! would be its barrier, exactly at the recorded end. So recovery looks at the bytes in that position:
+//!
+//! - Zeros or a leftover mean that nothing was written. Recovery reads no further.
+//! - A whole barrier means that the log continues. Recovery replays and scans as usual.
+//! - Anything else may be a damaged barrier, so recovery scans all later bytes. This case is rare, since a clean stop
+//!   writes zeros after its last chunk.
+//!
+//! A torn barrier is harmless: the next recovery writes an identical barrier in the same place.
+//!
+//! # Damage
+//!
+//! *Damage* is the loss of flushed bytes. Each chunk header records how far the journal was durable, so an orphan can
+//! prove damage. For example, the log ends with chunk 7, but an orphan says that chunk 8 was durable.
+//!
+//! Two kinds of chunks prove nothing:
+//! - Leftovers.
+//! - Orphans with a lower incarnation than the log's last chunk. They describe chunks that a previous recovery has
+//!   already truncated.
 //!
 //! The journal is also damaged if the file or chunk at which the checkpoint resumes is missing.
 //!
-//! With [`OnDamage::Truncate`], recovery cuts the log at the damage. The sequences of the lost chunks are then reused,
-//! and the checkpoint names a position that no longer exists. The `storage` module must therefore replace the
+//! With [`OnDamage::Truncate`], recovery cuts the log at the damage. The sequence numbers of the lost chunks are then
+//! reused, and the checkpoint names a position that no longer exists. The `storage` module must therefore replace the
 //! checkpoint before anything new is acknowledged.
-//!
-//! If the process ended but the machine kept running, the last chunks may be readable although they were never synced.
-//! Recovery replays them too, so it must sync their files before it reports completion.
 
 use std::collections::VecDeque;
 
@@ -81,8 +106,8 @@ use crate::log::{FatalReason, Lsn};
 
 /// Size of recovery's sequential disk reads, in bytes.
 const READ_BYTES: u64 = 1024 * 1024;
-/// Size of a read that probes a single position, in bytes. At the start of a file, it covers the file header and the
-/// first chunk's header.
+/// Size of a small disk read that only checks headers, in bytes. It covers a file's header and the header of the file's
+/// first write.
 const PEEK_BYTES: u64 = 2 * SECTOR as u64;
 
 /// State from which a recovered journal continues.
@@ -95,10 +120,13 @@ pub(super) struct Recovered {
     pub files: FoundFiles,
     /// Position at which the next chunk is written.
     pub end: LogPosition,
-    /// Whether the last non-empty chunk is unconfirmed. A chunk is confirmed once a later chunk's header records it as
-    /// durable.
+    /// Whether no write header records yet that the journal's last entries are durable. Each write's header records
+    /// this for earlier writes only.
     pub unconfirmed: bool,
-    /// Whether the new incarnation must write an empty chunk (the barrier) and make it durable before any other write.
+    /// Whether the journal must first flush a *barrier*: an empty write that marks this restart.
+    ///
+    /// Once a replay has passed the barrier, it rejects data written before the restart. Data that this recovery
+    /// discarded thus cannot come back.
     pub needs_barrier: bool,
     pub report: RecoveryReport,
 }
@@ -114,16 +142,16 @@ pub(super) enum Step {
 pub(super) struct Recovery {
     config: JournalConfig,
     start: JournalStart,
-    /// The log's first file and all later journal files, in order of file number. Each is paired with its size in
-    /// bytes.
+    /// The journal files to replay or scan, as `(file number, size in bytes)`. Sorted by file number.
     files: Vec<(FileNo, u64)>,
-    /// The files that precede the log's first file. Each is paired with its size in bytes.
+    /// Journal files that are too old to replay and can be recycled, as `(file number, size in bytes)`.
     spares: Vec<(FileNo, u64)>,
     /// Journal files that have a second hard link, for example as a segment.
     linked: Vec<FileNo>,
-    /// The number of the file in which the log begins. That file may be missing from the disk.
+    /// The first journal file to replay. The number comes from the checkpoint if there is one, and otherwise from the
+    /// file headers. In an empty or damaged journal, this file can be missing.
     first: FileNo,
-    /// Files that hold a chunk of the log.
+    /// The journal files in which recovery has found valid data.
     begun: Vec<Begun>,
     /// Header of the file that recovery most recently started to replay.
     entered: Option<FileHeader>,
@@ -137,21 +165,23 @@ pub(super) struct Recovery {
     entries: Vec<Entry>,
     journal: Option<u64>,
     last: Last,
-    /// Where the valid chunks of the previous file ended. This is `Some` only while recovery checks whether the log
-    /// continues in the current file.
+    /// End of the valid data in the previous file, kept while recovery checks whether the journal continues in the
+    /// current file. `None` at other times.
     tail: Option<End>,
-    /// Highest incarnation seen, in the log or after its end.
+    /// The highest incarnation seen so far, even in discarded data. The incarnation is a counter that grows with each
+    /// restart.
     incarnation_seen: u64,
-    /// Highest chunk sequence that any chunk header of the log reports as durable.
+    /// Sequence number of the last journal write that is known to be durable, according to the headers replayed so far.
     confirmed: u64,
-    /// Sequence of the last chunk with entries.
+    /// Sequence number of the last replayed chunk (journal write) that was not empty.
     filled: u64,
     /// Files whose chunks may not be durable, each with the sequence of its last chunk.
     unsynced: VecDeque<(FileNo, u64)>,
     report: RecoveryReport,
-    /// Total size in bytes of the chunks after the log's end, excluding stale content of recycled files.
+    /// Number of bytes of discarded writes after the journal's valid end. Stale data in recycled files is excluded.
     bytes_after: u64,
-    /// End position of the last chunk that was added to `bytes_after`.
+    /// End position of the discarded write that the scan found most recently. Non-zero sectors up to here count as
+    /// discarded bytes.
     after: Place,
     /// Minimum length of a disk read, in bytes.
     read_bytes: u64,
@@ -161,18 +191,21 @@ pub(super) struct Recovery {
 #[derive(Clone, Copy, Debug)]
 enum State {
     Listing,
-    /// Without a checkpoint, recovery reads all file headers, last file first. With `Headers(n)`, the headers of
-    /// `files[n..]` have been read.
+    /// There is no checkpoint, so recovery is reading the file headers to find where to begin. The field is the number
+    /// of headers still to read. The files are read from last to first.
     Headers(usize),
-    /// After a clean stop, recovery reads the headers at the start of the first file. It then skips to this position,
-    /// which the checkpoint recorded as the log's end.
+    /// After a clean stop, recovery is reading the first sequence number of the last file in use. Recovery then jumps
+    /// to the given position, where the journal stopped.
     Front(LogPosition),
     /// Recovery reads the start of the file with this index in `files`.
     File(usize),
-    /// Recovery reads the chunk at this place.
+    /// Recovery is reading the journal write that starts at the given file position.
     Chunk(Place),
-    /// Recovery has found the log's end and scans the bytes after it for evidence of damage and for the highest
-    /// incarnation. The first field is the position that the scan has reached.
+    /// The replay is over, and recovery is scanning all bytes after the valid data. The fields are the scan position
+    /// and the end of the valid data.
+    ///
+    /// The scan looks for write headers. A header may show that missing data had been flushed. Headers also hold
+    /// restart counters (incarnations), which the new counter must exceed.
     Behind(Place, End),
     Syncing(End),
 }
@@ -184,15 +217,17 @@ struct Place {
     position: u64,
 }
 
-/// The position at which the log ends. `reason` says why recovery did not accept the bytes at that position as a chunk.
-/// It is `None` if they are zeros or stale content of a recycled file.
+/// Where the journal's valid data ends.
+///
+/// `reason` says why recovery rejected the bytes at `place`. `reason` is `None` for a normal end, such as zeros or data
+/// from an earlier use of a reused file.
 #[derive(Clone, Copy, Debug)]
 struct End {
     place: Place,
     reason: Option<CutReason>,
 }
 
-/// Incarnation and sequence of the last good chunk.
+/// Identifies the last valid journal write. `incarnation` is a counter that grows with each restart.
 #[derive(Clone, Copy, Default, Debug)]
 struct Last {
     incarnation: u64,
@@ -221,8 +256,7 @@ impl Recovery {
         Lsn { chunk: self.last.sequence, entry: u32::MAX }
     }
 
-    /// Returns the highest chunk sequence that the chunk headers read so far report as durable. All earlier chunks are
-    /// durable too.
+    /// Returns the sequence number up to which journal writes are known to be durable.
     pub fn confirmed(&self) -> u64 {
         self.confirmed
     }
@@ -358,7 +392,7 @@ impl Recovery {
         None
     }
 
-    /// Decides where to look for the beginning of the log. Runs after the journal files have been listed.
+    /// Decides where in the journal the replay begins. Runs after the journal files have been listed.
     fn begin(&mut self) -> Result<(), FatalReason> {
         match self.start {
             JournalStart::Begin => self.state = State::Headers(self.files.len()),
@@ -398,7 +432,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Sets `file` as the log's first file and marks earlier files for recycling. Returns whether `file` exists.
+    /// Chooses `file` as the first file to replay, and sets all earlier files aside for recycling. Returns false if
+    /// `file` is missing, which the caller must handle.
     fn begin_with(&mut self, file: FileNo) -> bool {
         self.first = file;
         let before = self.files.partition_point(|&(f, _)| f < file);
@@ -406,8 +441,10 @@ impl Recovery {
         self.files.first().is_some_and(|&(f, _)| f == file)
     }
 
-    /// Handles a checkpoint whose resume position is missing from the journal. If the configuration accepts the loss,
-    /// the log continues in a new file after all existing files.
+    /// Handles a checkpoint that points to a missing part of the journal.
+    ///
+    /// If the configuration accepts data loss, nothing is replayed, and the journal continues in a new file after all
+    /// existing files. Otherwise recovery fails.
     fn begin_is_lost(&mut self) -> Result<(), FatalReason> {
         self.damaged = true;
         let end = End {
@@ -422,7 +459,9 @@ impl Recovery {
         Ok(())
     }
 
-    /// Reads the header of `files[above - 1]`. Without a checkpoint, the file headers tell where the log begins.
+    /// Reads the next file header, going from the last file to the first. `above` is the number of files left.
+    ///
+    /// Without a checkpoint, the replay begins at the highest `oldest` file number in these headers.
     fn read_headers(&mut self, above: usize) -> Result<(), FatalReason> {
         let Some(index) = above.checked_sub(1) else {
             return self.begin_without_checkpoint();
@@ -466,8 +505,10 @@ impl Recovery {
         Ok(())
     }
 
-    /// After a clean stop, reads the start of `end.file` to learn the sequence of its first chunk. Recovery then skips
-    /// to `end`.
+    /// After a clean stop, reads the first sequence number of the last file in use. Then skips to `end`, where the
+    /// journal stopped.
+    ///
+    /// A later checkpoint that points to this file must include that sequence number.
     fn read_front(&mut self, end: LogPosition) -> Result<(), FatalReason> {
         let start = Place { index: 0, position: 0 };
         if self.size(0) < PEEK_BYTES {
@@ -579,14 +620,15 @@ impl Recovery {
         self.entries = entries;
     }
 
-    /// Whether this chunk header and the current file's header were written together, as they must be for a file's
-    /// first chunk. After a torn write, either header may be left over from an earlier incarnation.
+    /// Whether a file's first write has the sequence number and restart counter (incarnation) that the file header
+    /// announces. After a torn write, they can differ.
     fn begins_file(&self, header: &ChunkHeader) -> bool {
         let file = self.entered.expect("a file is entered by its header");
         (file.first, file.incarnation) == (header.sequence, header.incarnation)
     }
 
-    /// Whether a chunk header that was read at `at` names this journal, that file and that position.
+    /// Whether the journal id, file number and position stored in `header` match the place `at` where the header was
+    /// read.
     fn belongs_here(&self, header: &ChunkHeader, at: Place) -> bool {
         header.file == self.files[at.index].0
             && header.position == at.position
@@ -641,9 +683,10 @@ impl Recovery {
         self.state = State::Chunk(Place { position: at.position + header.len() as u64, ..at });
     }
 
-    /// Handles a `place` that holds no valid chunk. The log may still continue in the next file, so recovery remembers
-    /// `place` in `tail` and tries that file. If the next file does not begin with a valid chunk, the log ends at the
-    /// place in `tail`.
+    /// Handles the end of the valid data in the current file, at `place`.
+    ///
+    /// The journal may continue in the next file, so recovery normally tries that file first. If the next file is
+    /// missing or does not continue the journal, the replay ends at `place`.
     fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
         let here = End { place, reason };
         if self.report.chunks == 0
@@ -705,7 +748,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Decides whether flushed bytes are missing, after recovery has read everything.
+    /// Reports the result of the scan after the journal's valid end. Fails if flushed data was lost, unless the
+    /// configuration accepts data loss.
     fn judge(&mut self, end: End) -> Result<(), FatalReason> {
         let at = self.position(end.place);
         // Any bytes after the end are reported, except zeros and leftovers. They are mostly a torn write or the middle
@@ -746,8 +790,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Converts `place`, which indexes `files`, to a file number and position. An index past the last file maps to the
-    /// start of a new file.
+    /// Converts a position with a file list index into a position with a file number. An index past the last file
+    /// stands for a new file.
     fn position(&self, place: Place) -> LogPosition {
         let new = || self.files.last().map_or(self.first, |&(last, _)| FileNo(last.0 + 1));
         let file = self.files.get(place.index).map_or_else(new, |&(file, _)| file);

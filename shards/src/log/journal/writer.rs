@@ -1,30 +1,41 @@
-//! The writer of a running journal: packs entries into chunks, commits chunks in groups, and preallocates files.
+//! The writer of a running journal: packs entries into chunks, commits chunks in groups, and preallocates files. A
+//! *chunk* is a run of entries that goes to disk in one write.
 //!
 //! A chunk passes through the states open, sealed, writing, written, syncing and durable. If its write includes a sync,
-//! it goes from writing straight to durable. Chunks may become durable in any order, but are reported in sequence
-//! order.
+//! the chunk goes from writing straight to durable.
 //!
-//! One group commit runs at a time. The next group consists of the unflushed chunks up to `wanted`, the last chunk
-//! whose flush was requested. The open chunk is sealed if it is among them. Later entries wait for the following
-//! group, so groups grow with the load and no entry waits forever. The group is made durable as follows:
-//! - If only one of its chunks is still unwritten, that chunk's write includes a sync.
-//! - If several are unwritten, they are written first and then synced together.
-//! - If some were written before the group was formed, a separate sync operation makes them durable. A write that
-//!   includes a sync covers only its own chunk.
+//! # Group commit
 //!
-//! The first chunk after a restart is an empty one, the *barrier*. No other chunk is written until the barrier is
+//! A group consists of the unflushed chunks up to the last chunk whose flush was requested. Its size is limited to
+//! about `GROUP_CHUNKS` full chunks. If the open chunk belongs to the group, that chunk is sealed. One group is
+//! committed at a time. Later entries wait for the next group, so groups grow with the load and no entry waits forever.
+//!
+//! Normally a group's chunks are written first, and then one sync per file makes them durable. If only one write
+//! remains to be issued when the group forms, that write includes its own sync. Earlier writes still need the separate
+//! sync.
+//!
+//! Several disk operations can be in flight, so chunks may become durable out of order. The writer still reports the
+//! chunks as flushed in order.
+//!
+//! # Lazy entries
+//!
+//! No caller waits for the flush of an [`Urgency::Lazy`] entry. Such entries are written without a sync once they add
+//! up to [`LAZY_WRITE_BYTES`]. Their flush is requested as soon as one of these is true:
+//! - The oldest entry has waited for `flush_interval`.
+//! - The unflushed bytes exceed the size limit of a group.
+//! - The unflushed bytes exceed `backlog_bytes_max`.
+//!
+//! # After a restart
+//!
+//! The first chunk after a restart is empty and is called the *barrier*. No other chunk is written until the barrier is
 //! durable; `recovery.rs` explains why. The barrier is deferred until the first append, so a run without appends does
-//! not write it.
+//! not write a barrier.
+//!
+//! # Full disk
 //!
 //! On a copy-on-write file system, even an overwrite can fail because the disk is full. The write is then retried at
-//! the same position every second, and appends are refused until it succeeds. Meanwhile the chunk is missing or torn on
-//! disk, as after a crash. That is safe, because neither this chunk nor any later one was reported flushed.
-//!
-//! Entries with [`Urgency::Lazy`] are written without sync once they add up to [`LAZY_WRITE_BYTES`]. They are flushed
-//! as soon as one of these is true:
-//! - The oldest entry has waited for `flush_interval`.
-//! - The unflushed entries fill a whole group commit.
-//! - The unflushed bytes exceed `backlog_bytes_max`.
+//! the same position every second, and appends are refused until the write succeeds. Meanwhile the chunk is missing or
+//! torn on disk, as after a crash. That is safe, because neither this chunk nor any later chunk was reported flushed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -52,14 +63,19 @@ use crate::log::{FatalReason, Lsn, Note};
 use crate::stats::JournalStats;
 use crate::time::Instant;
 
-/// Once this many bytes of [`Urgency::Lazy`] entries are buffered, they are written without sync, ahead of their flush.
+/// Number of buffered bytes at which the writer starts a disk write even though no flush was requested. This applies to
+/// [`Urgency::Lazy`] entries, for which no caller waits. A later sync makes the written entries durable.
 const LAZY_WRITE_BYTES: usize = 256 * 1024;
-/// Approximate maximum number of full chunks per group commit. While one group is flushed, the chunks of the next can
-/// already be written. Flush time grows with the amount of data, so larger groups would stall producers longer without
-/// adding throughput.
+/// A group commit holds about `GROUP_CHUNKS * chunk_bytes_max` bytes at most.
+///
+/// A larger group would stall producers longer. Throughput would not improve, because the next group's writes already
+/// overlap with the current flush.
 const GROUP_CHUNKS: usize = 8;
-/// Bytes reserved at the end of the last journal file while no further file is ready. Batches may not use them. The
-/// reserve is for topic deletion and retention, which must write a journal entry before they can free disk space.
+/// Journal space that is reserved for *notes*, in bytes. A note is an entry that truncates a log, advances its start or
+/// deletes the log.
+///
+/// On a full disk, topic deletion and retention must write a note before they can free any space. So if the journal
+/// cannot create another file, batches may not use this many bytes at the end of the last file.
 const KEPT_FOR_NOTES: u64 = 256 * 1024;
 /// Delay before retrying a write that failed because the disk was full.
 const ROOM_RETRY: Duration = Duration::from_secs(1);
@@ -71,43 +87,48 @@ pub(super) struct Writer {
     incarnation: u64,
     pub files: Files,
     filling: Filling,
-    /// The position and chunk sequence at which this writer started. `resume_from` falls back to this pair if no file
-    /// in use holds a durable chunk. `release` overwrites the pair when it is given a `Resume::Clean`.
+    /// Where recovery must start if no current journal file holds durable data, as `(position, sequence number)`.
+    /// Initially this is the writer's start position. A clean stop sets the field to the journal's end.
     begins: (LogPosition, u64),
-    /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
-    /// into the file. At position 0, the file's header has to be written first.
+    /// The current write position in the journal:
+    /// - While a chunk (one journal write) is still collecting entries, this is where that chunk begins.
+    /// - Otherwise this is where the last chunk ends. The next chunk begins here if it fits into the file.
+    ///
+    /// Position 0 means that the file header has not been written yet.
     next: LogPosition,
-    /// Sequence of the next chunk to be opened.
+    /// The sequence number that the next new chunk (journal write) will get.
     sequence: u64,
     blocks: Blocks,
     open: Option<Open>,
-    /// The sealed chunks that were not reported durable yet. Their sequences are consecutive.
+    /// The chunks (journal writes) that accept no more entries but are not yet reported as durable. Their sequence
+    /// numbers are consecutive.
     chunks: VecDeque<Chunk>,
     /// Number of chunks at the front of `chunks` whose writes have been issued.
     issued: usize,
     /// When to retry a write that failed because the disk was full; `None` while there is space.
     room_at: Option<Instant>,
-    /// Writes in progress, with the sequences of their chunks.
+    /// The disk writes in flight, as `(operation id, sequence number of the chunk being written)`.
     writing: Vec<(OpNo, u64)>,
     syncing: Option<(OpNo, FileNo)>,
-    /// All chunks up to this sequence are durable. `flushed <= group <= wanted <= last appended`.
+    /// Sequence number of the last chunk (journal write) that was reported durable. All earlier chunks are durable too.
     flushed: u64,
-    /// Sequence of the last chunk of the group commit in progress; `None` between group commits.
+    /// Sequence number of the last journal write in the current group commit; `None` between group commits.
     group: Option<u64>,
-    /// Sequence of the last chunk whose flush was requested. All chunks up to it must become durable without delay.
+    /// Sequence number of the newest journal write whose flush was requested. `self.group` never exceeds it.
+    /// `self.flushed` may, because a sync also covers later writes that have completed.
     wanted: u64,
     unflushed_bytes: usize,
     over_backlog: bool,
     refused_as_full: bool,
     stop: Stop,
-    /// Whether the last non-empty chunk is still unconfirmed. A chunk is confirmed when the header of a later chunk
-    /// records it as durable.
+    /// Whether the newest entries still lack on-disk proof that they were flushed. The header of a later journal write
+    /// supplies that proof, which lets recovery tell corruption from a torn write.
     unconfirmed: bool,
-    /// Whether the barrier still has to be created. The barrier is the empty chunk that is written first after
-    /// recovery.
+    /// Whether the *barrier*, an empty first write after recovery, still has to be created. The barrier carries this
+    /// run's number, so a later replay rejects any stale data from older runs that follows the barrier.
     barrier_due: bool,
-    /// Sequence of the empty chunk that is written first after recovery. Later chunks are not written
-    /// until it is durable.
+    /// Sequence number of the *barrier*, the empty journal write that comes first after recovery. No later write is
+    /// issued until the barrier is durable.
     barrier: u64,
     stats: JournalStats,
 }
@@ -193,9 +214,10 @@ impl Writer {
         Ok(Noted { marker: Marker(lsn.chunk), lsn })
     }
 
-    /// Checks that an entry of `need` bytes may be appended, and makes room for it in the open chunk. `kept` is the
-    /// number of bytes to leave free in the last file if no new file can be created. Returns the previous entry's CRC,
-    /// which seeds the new entry's CRC.
+    /// Makes room in the write buffer for an entry of `need` bytes, or refuses the append. If the journal cannot create
+    /// another file, the entry must leave `kept` bytes of file space free.
+    ///
+    /// Returns the entry's CRC seed: the previous entry's CRC, or a fresh seed for the first entry of a write.
     fn open_for(&mut self, now: Instant, need: usize, kept: u64) -> Result<u32, AppendRefused> {
         if self.stop != Stop::No {
             return Err(AppendRefused::NotReady);
@@ -207,7 +229,9 @@ impl Writer {
         Ok(self.open.as_ref().expect("room was made in it").last_crc)
     }
 
-    /// Adds `entry` to the open chunk. In memory, `entry` must directly follow the chunk's existing bytes.
+    /// Adds `entry` to the chunk (journal write) that is collecting entries, and returns the entry's journal position.
+    ///
+    /// A chunk is written from one contiguous buffer. `entry` must therefore be the next slice of that buffer.
     fn add(&mut self, entry: Bytes, crc: u32, urgency: Urgency) -> Lsn {
         let open = self.open.as_mut().expect("room was made in it");
         let need = entry.len();
@@ -246,8 +270,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether the existing journal files have room for an entry of `need` bytes, with `kept` bytes to spare. Pass
-    /// `true` for `fits` if the entry would join the open chunk, and `false` if it would start a new chunk.
+    /// Whether the existing journal files have space for a new entry.
+    ///
+    /// - `fits`: whether the entry joins the write that is being assembled, instead of starting a new write.
+    /// - `need`: the entry's size in bytes.
+    /// - `kept`: bytes to leave free in the newest file.
     fn has_place(&self, fits: bool, need: usize, kept: u64) -> bool {
         let (at, len) = match &self.open {
             Some(open) if fits => (open.at, open.len + need),
@@ -372,8 +399,8 @@ impl Writer {
         GROUP_CHUNKS * self.config.chunk_bytes_max
     }
 
-    /// Adds up the sizes of `chunks`, oldest first, until the total reaches `bytes`. Returns the sequence number of the
-    /// last chunk added, or `u64::MAX` if the total stays below `bytes`.
+    /// Returns the sequence number of the journal write at which the unflushed data reaches the size `bytes`. Returns
+    /// `u64::MAX` if the queued writes total less.
     fn last_within(&self, bytes: usize) -> u64 {
         let mut sum = 0;
         let last = self.chunks.iter().find(|chunk| {
@@ -474,8 +501,8 @@ impl Writer {
         Some(DiskOp::Sync { op, file: FileName::Journal(file) })
     }
 
-    /// Returns the next journal file to create, if any. The candidates are, in order: the files that unwritten chunks
-    /// go to, the current file, and the files to preallocate after it.
+    /// Returns the lowest-numbered journal file that is needed but not created yet. A file is needed if buffered
+    /// entries are assigned to it, or if it is due for preallocation.
     fn missing_file(&self) -> Option<FileNo> {
         let waiting = self.chunks.get(self.issued).map(|c| c.file);
         let first = waiting.unwrap_or(self.next.file).0;

@@ -18,7 +18,7 @@ struct Cursor {
     used: u64,
 }
 
-/// The offsets at which reads ended, each with the position of the next batch in its segment.
+/// Remembers the file positions at which recent reads ended, so that a sequential read needs no index lookup.
 #[derive(Debug, Default)]
 pub(super) struct Cursors {
     all: BTreeMap<(PartitionId, Offset), Cursor>,

@@ -80,8 +80,8 @@ impl Indexes {
         }
     }
 
-    /// Whether the load with the serial number `wanted` is still in progress for the index of segment `name`. The
-    /// number distinguishes the current load from earlier, abandoned ones.
+    /// Whether this segment's index is being loaded by the disk read with serial number `wanted`. Returns `false` for
+    /// an abandoned read.
     pub fn is_loading(&self, name: SegmentName, wanted: u64) -> bool {
         matches!(self.all.get(&name), Some(State::Loading { serial, .. }) if *serial == wanted)
     }
@@ -100,8 +100,10 @@ impl Indexes {
         waiters
     }
 
-    /// Extends a cached index after a segment write. `part` is the written byte range, and `entries` are its index
-    /// entries.
+    /// Extends a segment's cached index after batches were moved from the journal into the segment.
+    ///
+    /// - `part`: the byte range of the new batches.
+    /// - `entries`: the index entries for the new batches.
     pub fn note_moved(
         &mut self,
         name: SegmentName,
@@ -125,9 +127,10 @@ impl Indexes {
         });
     }
 
-    /// Extends the cached index with a frame that a read has scanned. `max_timestamp_ms` is an upper bound for the
-    /// frame's record timestamps. The frame is added only if it begins exactly where the indexed part of the segment
-    /// ends. Returns whether it was added.
+    /// Extends a segment's cached index with one on-disk batch, `frame`. Returns `false` and does nothing unless the
+    /// batch directly follows the indexed part of the segment.
+    ///
+    /// `max_timestamp_ms` is an upper bound for the batch's timestamps.
     pub fn note_frame(&mut self, name: SegmentName, frame: &Frame, max_timestamp_ms: i64) -> bool {
         let Some(State::Ready(known)) = self.all.get_mut(&name) else { return false };
         if known.covered != frame.position {

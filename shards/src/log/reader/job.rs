@@ -30,16 +30,16 @@ use crate::log::Slot;
 pub(super) const SEGMENTS_MAX: usize = 4;
 /// A segment up to this size is scanned from its start, and its index is not loaded.
 const UNINDEXED_BYTES_MAX: u64 = 2 * INTERVAL_BYTES;
-/// Minimum number of bytes to prefetch. A shorter tail of a segment is not worth a disk read yet, because the segment
-/// may still grow.
+/// Minimum size of a prefetch, in bytes. A smaller remainder of a segment is not prefetched, because the segment may
+/// still grow and allow one larger read.
 const AHEAD_BYTES_MIN: u64 = INTERVAL_BYTES;
 
 /// State shared by all jobs of a reader: disk read sizes, cached file data, indexes, cursors and counters.
 #[derive(Debug)]
 pub(super) struct Known {
-    /// Number of bytes that a non-urgent sequential job currently fetches per disk read.
+    /// Bytes per disk read for a low-priority sequential consumer. The size shrinks while the shard is writing.
     pub read_bytes: u32,
-    /// Number of bytes that an urgent sequential job fetches per disk read. An urgent job does not yield to writes.
+    /// Bytes per disk read for a high-priority sequential consumer. Writes do not shrink this size.
     pub urgent_read_bytes: u32,
     pub windows: Windows,
     pub indexes: Indexes,
@@ -63,7 +63,8 @@ pub(super) struct Job {
     pub below: Offset,
     /// The segments that may hold batches for this job, limited to the first [`SEGMENTS_MAX`].
     pub segments: Vec<SegmentMeta>,
-    /// Whether `segments` is complete, that is, no segment was left out because of the limit.
+    /// Whether `segments` lists every segment that may hold batches for this job. `false` if there were more than
+    /// `SEGMENTS_MAX` such segments.
     has_all: bool,
     /// Whether the job is running and may issue disk reads. If `false`, the job is still queued.
     pub is_active: bool,
@@ -75,8 +76,8 @@ pub(super) struct Job {
     need: usize,
     /// The index entry that `position` came from. It is cleared once the frame at that position has been checked.
     hint: Option<IndexEntry>,
-    /// A suspect index entry that did not point to a frame with the expected offset. Either the entry is wrong or the
-    /// frame is damaged.
+    /// An index entry that is under suspicion, because no valid batch with the entry's offset was found at its
+    /// position. Either the entry is wrong or the segment is damaged there.
     doubted: Option<IndexEntry>,
     /// Number of times that the scan of the current segment restarted because the index entry in `hint` was wrong.
     restarts: u32,
@@ -84,8 +85,8 @@ pub(super) struct Job {
     end_before: Option<Offset>,
     /// Whether the job continues where an earlier read ended.
     is_sequential: bool,
-    /// Whether the job has needed more than one disk read. If so, its further disk reads are as large as those of a
-    /// sequential job.
+    /// Whether this job has already scanned past the end of one read buffer. If so, its further disk reads use the full
+    /// read size, instead of a size estimated from the request.
     is_long: bool,
     /// The read buffer that was scanned last.
     held: Option<Held>,
@@ -108,7 +109,8 @@ pub(super) enum Walk {
     Done(Result<ReadOutput, ReadFault>),
     /// The job needs a new disk read. The fields are the start of the read and its length in bytes.
     Window(Place, u32),
-    /// The job must wait for the pending disk read at this position.
+    /// The data that is needed next is already being fetched, so the caller must wait for that disk read. The field is
+    /// the segment and file position at which that disk read begins.
     Coming(Place),
     /// The job needs the index of this segment.
     Index(SegmentName),
@@ -189,7 +191,8 @@ impl Job {
         self.held = None;
     }
 
-    /// Scans as far as the data in memory allows.
+    /// Advances this read or search through the segments, using only data that is already in memory. Returns the final
+    /// result, or says which data must come from disk first. `known` holds the caches that all jobs share.
     pub fn walk(&mut self, known: &mut Known) -> Walk {
         loop {
             let Some(segment) = self.segments.get(self.at).copied() else {
@@ -334,10 +337,11 @@ impl Job {
         Some(self.hint.map_or(FIRST_FRAME, |entry| entry.position))
     }
 
-    /// Whether the scan has reached the job's end offset (`below`). The job must not look at later frames, because they
-    /// may be missing during recovery. The file may already reflect a truncation that has not been replayed from the
-    /// journal yet.
+    /// Whether the scan has reached the request's end offset.
+    ///
+    /// The scan must not read further, because during recovery the file may be shorter than its metadata says.
     fn is_through(&mut self) -> bool {
+        // In recovery, the metadata of a truncated file is stale until the replay reaches the truncation.
         let is_through = self.end_before.is_some_and(|end| end >= self.below);
         if is_through && self.batches.is_empty() {
             self.next = self.next.max(self.below);
@@ -355,7 +359,8 @@ impl Job {
         self.restarts = 0;
     }
 
-    /// Returns a read buffer that holds at least the `need` bytes that start at `place`.
+    /// Returns an in-memory buffer that covers the requested bytes. The request starts at `place` and has length
+    /// `need`.
     fn window(&mut self, known: &mut Known, place: Place, need: usize) -> Result<Held, Found> {
         if let Some(held) = &self.held
             && held.place.0 == place.0
@@ -467,12 +472,10 @@ impl Job {
         Next::Elsewhere
     }
 
-    /// Returns an upper bound for the timestamps of a frame's records. It uses the first of these that applies:
-    /// 1. The max timestamp in the batch header, if it is set.
-    /// 2. The largest timestamp in the records, if this job is a timestamp search and the frame could match.
-    /// 3. The largest timestamp of the segment.
+    /// Returns an upper bound for the batch's timestamps, normally the max timestamp in the batch header.
     ///
-    /// Returns `None` in case 2 if `window` does not hold all the records.
+    /// If the producer left that field unset, the bound is the segment's max timestamp. A timestamp search instead
+    /// parses the records of a candidate batch, and gets `None` if the buffer `window` ends mid-batch.
     fn max_timestamp_ms(&self, segment: &SegmentMeta, frame: &Frame, window: &[u8]) -> Option<i64> {
         let header = &frame.header;
         if header.max_timestamp_ms >= 0 || header.records == 0 {
@@ -515,8 +518,10 @@ impl Job {
         Next::Elsewhere
     }
 
-    /// Checks the suspect index entry (`doubted`) against a `frame` from the restarted scan. If the entry is wrong,
-    /// drops it and all later entries.
+    /// Checks a suspect index entry, `self.doubted`, against one batch of a rescan that started before the entry.
+    ///
+    /// The entry is right if the rescan finds the entry's offset at the entry's position. A wrong entry is dropped,
+    /// with all later entries. `is_before` is `true` if the batch precedes the requested data.
     fn settle_doubt(&mut self, known: &mut Known, name: SegmentName, frame: &Frame, is_before: bool) {
         let Some(doubted) = self.doubted else { return };
         let is_right = frame.position == doubted.position && frame.base == doubted.offset;
@@ -562,8 +567,9 @@ impl Job {
     }
 }
 
-/// Finds the first frame that is damaged or not wholly inside `window`, and returns where it starts in the file. The
-/// buffer `window` holds the file's bytes from `position` on. `end` is the size of the segment.
+/// Returns the file position at which the complete, valid batches at the front of a buffer end.
+///
+/// The buffer `window` starts at file position `position`. `end` is the size of the segment.
 fn last_boundary(seed: Seed, window: &[u8], position: u64, end: u64) -> u64 {
     let mut scanner = Scanner::new(seed, Check::Headers, window, position, end);
     loop {

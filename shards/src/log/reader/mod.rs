@@ -50,11 +50,10 @@ struct JobId(u64);
 /// Limits of a shard's reader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReaderConfig {
-    /// Size in bytes of a *window*, the part of a file that a sequential
-    /// reader fetches with one disk read. A larger batch is read as a whole.
+    /// Bytes fetched per disk read for a sequential consumer. A batch that exceeds this size is still read whole.
     pub read_bytes: u32,
-    /// While the shard is writing, non-urgent reads use this window size instead of `read_bytes`. It should be the
-    /// smaller of the two, because a write may have to wait for one such disk read to finish.
+    /// Replaces `read_bytes`, the normal disk read size, while the shard is writing. Urgent reads are exempt. Keep this
+    /// size smaller, because a write may have to wait for one such read.
     pub read_bytes_beside_writes: u32,
     /// A non-urgent disk read of at least this many bytes is a *bulk read*, which yields to writes.
     pub bulk_bytes_min: u32,
@@ -137,13 +136,12 @@ pub struct ReadOutput {
     /// Whole batches in order, with verified checksums. A read may return only some of the matching batches. A
     /// timestamp search returns at most one batch.
     pub batches: Vec<Bytes>,
-    /// The offset at which to continue reading. Normally this is the end offset of the last batch in `batches`.
+    /// The offset at which to continue reading, normally the end offset of the last batch in `batches`.
     ///
-    /// If `batches` is empty, there is no batch to return before `next`. To learn why, compare `next` with the
-    /// request's `from` and `below`:
-    /// - `next == below`: the segments hold no batch that satisfies the request.
-    /// - `next == from`: the following batch ends after `below` or is larger than `bytes_max`.
-    /// - `from < next < below`: the scan is incomplete. Retry the request from `next`.
+    /// If a request for offsets 10..20 returns no batches, the value tells why:
+    /// - 10 means that the first batch extends past the range or exceeds the size limit.
+    /// - 11 to 19 means that the scan stopped early. Repeat the request from this offset.
+    /// - 20 means that no batch in the segments satisfies the request.
     pub next: Offset,
 }
 
@@ -232,13 +230,13 @@ pub struct Reader {
     turns: Turns,
     /// Number of jobs that are being served; at most `reads_in_flight_max`.
     active: usize,
-    /// Queued disk reads that are small or urgent, including prefetches for urgent readers. An entry may become
-    /// obsolete while it waits; it is then skipped.
+    /// Queue of high-priority disk reads: small reads, and all reads and prefetches for requests marked urgent.
+    /// A read that becomes obsolete while it waits is skipped.
     asked: VecDeque<Fetch>,
     /// Queued bulk reads, which have a lower priority than writes.
     asked_bulk: VecDeque<Fetch>,
     pace: Pace,
-    /// Queued prefetches for non-urgent readers. Their memory is already charged to the budget.
+    /// Queue of low-priority prefetches, for requests not marked urgent. Their cache memory is already reserved.
     asked_ahead: VecDeque<Fetch>,
     /// The disk reads in flight, at most `reads_in_flight_max`.
     in_flight: Map<OpNo, Fetch>,
@@ -253,7 +251,7 @@ struct Fetch {
     what: What,
     serial: u64,
     is_ahead: bool,
-    /// Whether this disk read is large and not urgent, and so yields to writes.
+    /// Whether this disk read has a lower priority than writes. This applies to large, non-urgent reads.
     is_bulk: bool,
 }
 
@@ -323,8 +321,11 @@ impl Reader {
         self.begin(Job::new(who, goal, read.from, read.below, read.segments));
     }
 
-    /// Extends the segment's cached index, if any, after batches were appended to the segment. `part` is their byte
-    /// range, and `entries` are their index entries. `max_timestamp_ms` is the segment's largest timestamp.
+    /// Extends a segment's cached index, if any, after batches were moved from the journal into the segment.
+    ///
+    /// - `part`: the byte range of the new batches.
+    /// - `max_timestamp_ms`: the segment's largest timestamp.
+    /// - `entries`: the index entries for the new batches.
     pub fn note_moved(
         &mut self,
         name: SegmentName,
@@ -462,7 +463,7 @@ impl Reader {
         }
     }
 
-    /// Continues a job that is being served.
+    /// Runs an active read or search until it finishes or must wait for the disk.
     fn advance(&mut self, id: JobId) {
         let job = self.jobs.get_mut(&id).expect("the caller looked it up");
         let is_urgent = job.is_urgent();
@@ -518,7 +519,8 @@ impl Reader {
         self.done.push_back(Done { ticket: job.ticket, result });
     }
 
-    /// Ends each job for which `is(job)` holds. Its result is [`ReadFault::Gone`]. Call this when files have changed.
+    /// Fails every job that matches the predicate with [`ReadFault::Gone`]. Call this when segment files have been
+    /// removed, truncated or replaced.
     fn end_where(&mut self, is: impl Fn(&Job) -> bool) {
         let gone: Vec<JobId> = self.jobs.iter().filter(|(_, job)| is(job)).map(|(id, _)| *id).collect();
         for id in gone {
@@ -605,7 +607,7 @@ impl Reader {
         }
     }
 
-    /// Queues a disk read for a job that is being served.
+    /// Queues a disk read that a request is waiting for. Large, non-urgent reads get a lower priority.
     fn ask(&mut self, what: What, serial: u64, len: u64, is_urgent: bool) {
         let is_bulk = len >= u64::from(self.config.bulk_bytes_min) && !is_urgent;
         let queue = if is_bulk { &mut self.asked_bulk } else { &mut self.asked };
@@ -644,8 +646,9 @@ impl Reader {
         }
     }
 
-    /// Returns when the next bulk read may begin. Returns `None` if no bulk read is queued, or if another disk
-    /// operation must complete first.
+    /// Returns the time at which the next bulk read may begin. A bulk read is a large disk read that yields to writes.
+    ///
+    /// Returns `None` if no bulk read is queued, or if another disk operation must complete first.
     pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
         let waits = !self.asked_bulk.is_empty() || !self.asked_ahead.is_empty();
         if waits { self.pace.due(now) } else { None }
@@ -662,8 +665,9 @@ impl Reader {
         self.pace.on_written(now);
     }
 
-    /// Records whether the shard is behind in copying batches from the journal to the segments. While the shard is
-    /// behind, the pauses between non-urgent disk reads are longer.
+    /// Tells the reader whether the shard is behind in copying batches from the journal to the segments.
+    ///
+    /// While the shard is behind, the reader throttles large, non-urgent reads as far as its configuration allows.
     pub fn note_behind(&mut self, is_behind: bool) {
         self.pace.note_behind(is_behind);
     }

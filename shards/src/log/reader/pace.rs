@@ -1,32 +1,36 @@
 //! Decides when bulk reads may be issued, so that they yield to writes. A bulk read is a large disk read that is not
 //! urgent. This module does no I/O.
 //!
-//! A single large read hardly slows the journal's writes. But several concurrent ones fill the disk's queue, and every
-//! write waits behind them all. So while the shard is writing, only one bulk read is in flight at a time, and a pause
-//! follows each. The pause is a multiple of the read's duration. The multiple grows if the read was slower than the
-//! fastest recent read. Heavy writing slows reads down, which lengthens the pauses and leaves the disk to the writes.
+//! A single large read hardly slows the journal's writes. But several concurrent reads fill the disk's queue, and every
+//! write waits behind them all. So while the shard is writing, only one bulk read is in flight at a time. A pause
+//! follows each bulk read:
 //!
-//! If the shard falls behind in copying batches from the journal to the segments, every pause has the maximum length.
-//! Bulk reads then slow down but never stop. While there are no writes, bulk reads are not paced; only the limits in
-//! `ReaderConfig` apply.
+//! `pause = PAUSE_FACTOR * duration * (duration / fastest)`
+//!
+//! Here `duration` is the time that the read took, and `fastest` is the shortest such time among recent bulk reads.
+//! Heavy writing slows reads down, which lengthens the pauses and leaves the disk to the writes.
+//!
+//! The pause has a configured maximum, so bulk reads never stop entirely. Every pause has that maximum length while the
+//! shard is behind in copying batches from the journal to the segments.
+//!
+//! While there are no writes, bulk reads are not paced. Only the limits in `ReaderConfig` apply then.
 
 use std::time::Duration;
 
 use crate::time::Instant;
 
-/// Bulk reads are still paced for this long after a write ends. This is roughly the gap between two requests of a
-/// synchronous producer.
+/// How long the shard still counts as writing after a write ends, so that large reads stay throttled. This is roughly
+/// the gap between two requests of a synchronous producer.
 const WRITES_GO_ON: Duration = Duration::from_millis(5);
-/// The pause after a bulk read lasts this many times as long as the read took. It is longer still if the read was
-/// slower than the fastest recent read.
+/// Ratio of the pause after a large, non-urgent read to that read's duration. Slow reads raise the ratio further.
 const PAUSE_FACTOR: u32 = 2;
-/// Sets how quickly an old minimum in `Pace::fastest` is forgotten. Each bulk read may raise `fastest` by
-/// `fastest / FASTEST_FADES`, so the value adapts to a slower disk within a few hundred reads.
+/// Limits how fast the estimate of the disk's best read time can rise: by `1 / FASTEST_FADES` per large read. The
+/// estimate thus adapts to a slower disk within a few hundred reads.
 const FASTEST_FADES: u32 = 64;
 
 #[derive(Debug)]
 pub(super) struct Pace {
-    /// Maximum pause after a bulk read.
+    /// Longest pause that is enforced between two large, non-urgent disk reads.
     pause_max: Duration,
     /// Number of disk operations in flight that are not reads: writes, flushes and changes of file names.
     writes: usize,
@@ -40,8 +44,7 @@ pub(super) struct Pace {
     began_at: Instant,
     /// Approximate duration of the fastest recent bulk read. Zero if there was none yet.
     fastest: Duration,
-    /// End of the pause after the most recent bulk read. While the shard is writing, no bulk read begins before this
-    /// time. The pause lasts at most `pause_max`.
+    /// Earliest start of the next large, non-urgent disk read. Applies only while the shard is writing.
     ready_at: Instant,
 }
 

@@ -7,9 +7,9 @@ use super::JobId;
 
 #[derive(Debug, Default)]
 pub(super) struct Turns {
-    /// The waiting jobs of each log. No queue is empty.
+    /// A FIFO queue of waiting jobs for each log. A log is removed from the map when its queue becomes empty.
     waiting: BTreeMap<Slot, VecDeque<JobId>>,
-    /// The logs in `waiting`, each once, in the order in which they are served.
+    /// The round-robin order of the logs that have waiting reads. No log appears twice.
     order: VecDeque<Slot>,
     len: usize,
 }

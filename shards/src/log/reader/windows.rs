@@ -3,9 +3,8 @@
 //! A *window* is the part of a segment file that one disk read returns. It begins at a frame boundary. When memory is
 //! needed, fully consumed windows are evicted first, then the least recently used ones.
 //!
-//! A prefetched window is protected from eviction for a while. Otherwise sequential readers would evict each other's
-//! windows before using them. As a result, if the budget cannot hold one window per reader, some readers get no
-//! prefetch.
+//! A prefetched window is protected from eviction for a while, so that sequential readers do not evict each other's
+//! unread data. If protected windows fill the budget, further prefetches are skipped.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,15 +15,15 @@ use super::super::disk::SegmentName;
 use super::JobId;
 use crate::ids::PartitionId;
 
-/// Minimum number of bytes charged to the cache budget for one window. Windows at the end of a log can be very small,
-/// and without this minimum the cache could hold a huge number of them.
+/// Minimum size in bytes at which a cache entry is counted against the memory limit. Without a minimum, tiny reads at
+/// the end of a log could create a huge number of entries.
 const CHARGE_MIN: usize = 4096;
-/// One log may use 1 / `LOG_SHARE` of the cache budget, or two windows if that is more.
+/// One log may use `1 / LOG_SHARE` of the cache's memory, or enough for two full-size disk reads if that is more.
 const LOG_SHARE: usize = 8;
-/// An unused prefetched window is protected from eviction for this many cache accesses.
+/// Number of cache accesses for which unused prefetched data is protected from eviction.
 const UNREAD_KEPT_USES: u64 = 1024;
 
-/// The file and the position at which a window begins.
+/// The key of a cache entry: the segment, and the byte position in its file at which the entry's data begins.
 pub(super) type Place = (SegmentName, u64);
 
 #[derive(Debug)]
@@ -56,22 +55,23 @@ pub(super) struct Coming {
 struct Here {
     bytes: Bytes,
     age: Age,
-    /// Whether the window was prefetched and not used yet.
+    /// Whether these cached bytes were prefetched and no reader has used them yet.
     is_unread: bool,
 }
 
-/// A window's eviction key. The flag says whether a reader still needs the window. The number is the value of the
-/// cache's access counter when the window was last used. The lowest key is evicted first, so consumed windows go before
-/// needed ones, and older before newer.
+/// The eviction order of cache entries, as `(is still needed, time of last use)`. The time is a count of cache
+/// accesses.
+///
+/// The lowest value is evicted first. Fully consumed entries therefore go first, and then the least recently used.
 type Age = (bool, u64);
 
 /// The result of [`Windows::find`].
 #[derive(Debug)]
 pub(super) enum Found {
-    /// A cached window holds the requested bytes. The fields are the window's file position and its contents.
+    /// A cached buffer holds the requested bytes. The fields are the buffer's file position and its contents.
     Here(u64, Bytes),
-    /// A disk read is pending that covers the requested bytes, or at least begins at the requested position. The field
-    /// identifies the window that is being read.
+    /// The caller should wait for a pending disk read, which begins at this segment and file position. That read may
+    /// turn out too short for the request.
     Coming(Place),
     Nothing,
 }
@@ -80,7 +80,7 @@ pub(super) enum Found {
 pub(super) struct Windows {
     all: BTreeMap<Place, Window>,
     by_age: BTreeMap<Age, Place>,
-    /// How many bytes of the memory budget each log's windows use.
+    /// Number of cache bytes that each partition uses, including its pending prefetches.
     per_log: BTreeMap<PartitionId, usize>,
     uses: u64,
     bytes: usize,
@@ -109,7 +109,8 @@ impl Windows {
         }
     }
 
-    /// Looks for a cached or pending window that covers `need` bytes from `position` in the segment `name`.
+    /// Looks up a byte range of a segment in the cache and among the pending disk reads. The range starts at `position`
+    /// and has length `need`.
     pub fn find(&mut self, (name, position): Place, need: usize) -> Found {
         let Some((&place, window)) = self.all.range_mut((name, 0)..=(name, position)).next_back() else {
             return Found::Nothing;
@@ -131,8 +132,10 @@ impl Windows {
         }
     }
 
-    /// Whether a cached or pending window contains `position`, so that no prefetch is needed. The check ignores the
-    /// reader's current window (`through`), unless that window starts exactly at `position`.
+    /// Whether the data at `position` is already cached or being read, so that no prefetch is needed.
+    ///
+    /// `through` identifies the consumer's current buffer, which may hold only part of the batch at `position`. That
+    /// buffer is therefore ignored, unless it begins exactly at `position`.
     pub fn has(&self, (name, position): Place, through: Option<Place>) -> bool {
         let before = self.all.range((name, 0)..=(name, position)).next_back();
         before.is_some_and(|(place, window)| {
@@ -141,15 +144,19 @@ impl Windows {
         })
     }
 
-    /// Registers a pending disk read at `place`, with `job` as its first waiter. Replaces any existing window at
-    /// `place`, because the caller has found that this window lacks bytes that `job` needs.
+    /// Registers a pending disk read, replacing any cache entry that begins at the same position. The caller has
+    /// already found that such an entry lacks the bytes that `job` needs.
+    ///
+    /// - `place`: the segment and file position at which the read begins.
+    /// - `serial`: the read's unique number.
+    /// - `job`: the request that waits for the read.
     pub fn expect(&mut self, place: Place, serial: u64, len: u32, job: JobId) {
         self.remove(place);
         let coming = Coming { serial, len, is_ahead: false, is_issued: false, waiters: vec![job] };
         self.all.insert(place, Window::Coming(coming));
     }
 
-    /// Registers a pending prefetch. Returns `false` if the budget has no room for it.
+    /// Registers a prefetch before it is issued, and reserves cache memory for it. Returns `false` if there is no room.
     pub fn expect_ahead(&mut self, place: Place, serial: u64, len: u32) -> bool {
         assert!(!self.all.contains_key(&place), "a window is fetched ahead only when it is not there");
         if !self.make_room(place.0.partition, len as usize) {
@@ -161,7 +168,7 @@ impl Windows {
         true
     }
 
-    /// Returns the pending read at `place`, if its serial number is `serial`.
+    /// Looks up a disk read by its start position and serial number. Returns `None` if the read is no longer pending.
     pub fn coming(&mut self, place: Place, serial: u64) -> Option<&mut Coming> {
         match self.all.get_mut(&place)? {
             Window::Coming(coming) if coming.serial == serial => Some(coming),
@@ -169,8 +176,10 @@ impl Windows {
         }
     }
 
-    /// Makes `job` wait for a window whose disk read is queued or in flight. If the read is still queued, returns its
-    /// serial number and length.
+    /// Makes `job` wait for the pending disk read that begins at `place`.
+    ///
+    /// Returns the read's serial number and byte length if the read is still queued. The caller can then promote a
+    /// queued prefetch to a higher priority.
     pub fn wait(&mut self, place: Place, job: JobId) -> Option<(u64, u32)> {
         let Some(Window::Coming(coming)) = self.all.get_mut(&place) else {
             unreachable!("a job waits for what is on its way")
@@ -180,8 +189,8 @@ impl Windows {
         (!coming.is_issued).then_some((coming.serial, coming.len))
     }
 
-    /// Completes a window read and returns the jobs that waited for it. `bytes` is `None` if the read failed or was
-    /// short. Otherwise the bytes are cached if the budget has room.
+    /// Completes a disk read, caches the data if there is room, and returns the requests that waited for the read. Pass
+    /// `None` for a failed or short read.
     pub fn arrive(&mut self, place: Place, bytes: Option<&Bytes>) -> Vec<JobId> {
         let Some(Window::Coming(coming)) = self.all.remove(&place) else {
             unreachable!("only what is on its way arrives")
@@ -201,12 +210,14 @@ impl Windows {
         coming.waiters
     }
 
-    /// Marks the window at `place` as consumed, so that it is among the first to be evicted.
+    /// Marks a cache entry as fully consumed, so that the entry is among the first to be evicted. `place` is the
+    /// segment and file position at which the entry begins.
     pub fn spend(&mut self, place: Place) {
         self.touch(place, false);
     }
 
-    /// Drops all cached and pending windows of the segment `name` that extend past the file position `bytes`.
+    /// Drops every cache entry and pending read that reaches past a segment's new length, `bytes`. Entries are dropped
+    /// whole.
     pub fn forget(&mut self, name: SegmentName, bytes: u64) {
         let places = self.all.range((name, 0)..=(name, u64::MAX));
         let places = places.filter(|(place, window)| place.1 + window.len() > bytes);
@@ -216,7 +227,7 @@ impl Windows {
         }
     }
 
-    /// Drops the windows of one log. The range `within` covers the names of all segments of that log.
+    /// Drops all cache entries and pending reads of one log. The argument is the key range of the log's segments.
     pub fn forget_log(&mut self, within: Range<SegmentName>) {
         let range = (within.start, 0)..(within.end, 0);
         let places: Vec<Place> = self.all.range(range).map(|(place, _)| *place).collect();
@@ -225,7 +236,7 @@ impl Windows {
         }
     }
 
-    /// Returns the memory that all windows take up, in bytes, as charged to the budget.
+    /// Returns the number of bytes that count against the cache's memory limit, including pending prefetches.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -251,9 +262,9 @@ impl Windows {
         }
     }
 
-    /// Evicts windows until `len` more bytes fit into both the total budget and the budget share of `partition`.
-    /// Returns `false` if that is not possible, for example because a recently prefetched, unread window would have to
-    /// go.
+    /// Evicts cache entries until `len` more bytes fit under both the total limit and the partition's limit.
+    ///
+    /// Returns `false` if not enough can be evicted.
     fn make_room(&mut self, partition: PartitionId, len: usize) -> bool {
         let len = charge(len);
         if len > self.log_bytes_max {
@@ -281,8 +292,8 @@ impl Windows {
         true
     }
 
-    /// Tries to evict `window`. Returns `false` if `window` is `None`, or if it was prefetched recently and is still
-    /// unread.
+    /// Tries to evict the given cache entry, and returns whether that succeeded. Fails if the argument is `None`, or if
+    /// the entry is a recent prefetch that is still unread.
     fn give_up(&mut self, window: Option<(Age, Place)>) -> bool {
         let Some((age, place)) = window else { return false };
         let Some(Window::Here(here)) = self.all.get(&place) else {

@@ -166,7 +166,7 @@ pub struct LoadedIndex {
     /// Length of the file's valid part in bytes, with the header. The file must be truncated to this length before
     /// the next entry is written.
     pub good_bytes: u64,
-    /// Why the rest of the file is invalid; `None` if all of it is valid.
+    /// Why the file is invalid from byte position `good_bytes` on; `None` if the whole file is valid.
     pub bad: Option<BadIndex>,
 }
 
@@ -261,8 +261,8 @@ impl Index {
         self.before(|e| e.timestamp_before_ms < timestamp_ms)
     }
 
-    /// Returns the `position` of the last entry that matches the predicate `is`, or the position of the first frame if
-    /// there is no such entry. As with `partition_point`, all matching entries must precede all others.
+    /// Returns the segment position stored in the last index entry that matches the predicate. Falls back to the
+    /// position of the segment's first batch. The matching entries must come first, as for `partition_point`.
     fn before(&self, is: impl Fn(&IndexEntry) -> bool) -> u64 {
         match self.entries.partition_point(is) {
             0 => FIRST_FRAME,

@@ -36,8 +36,8 @@ pub struct Frame {
     pub base: Offset,
     /// The leader epoch in which the batch was appended.
     pub epoch: LeaderEpoch,
-    /// The batch's byte range within the scanner's window. With [`Check::Headers`], the range may extend past the end
-    /// of the window.
+    /// The batch's byte range in the scanned buffer. [`Check::Headers`] needs only the headers in the buffer, so in
+    /// that mode the range may run past the buffer's end.
     pub batch: Range<usize>,
 }
 
@@ -57,8 +57,8 @@ impl Frame {
         self.batch.end <= window.len()
     }
 
-    /// Checks the batch's own CRC, which [`Check::Headers`] leaves out. `window` is the window in which the scanner
-    /// found the frame, and must hold the whole batch.
+    /// Checks the CRC of the batch's records, which [`Check::Headers`] skips. Pass the scanned buffer, which must hold
+    /// the whole batch.
     pub fn check_records(&self, window: &[u8]) -> Result<(), BadFrame> {
         let batch = window.get(self.batch.clone()).ok_or(BadFrame::CutShort)?;
         if batch::check_crc(batch) { Ok(()) } else { Err(BadFrame::Records) }
@@ -75,7 +75,7 @@ pub enum Scanned {
     /// The window (the part of the segment that is in memory) ends too early. Continue with a window that begins at
     /// [`Scanner::position`] and holds at least `need` bytes.
     Incomplete {
-        /// Minimum size of the next window, in bytes.
+        /// Minimum number of bytes that the caller must supply to continue the scan.
         need: usize,
     },
     /// The bytes at the scanner's position are not a valid frame. The scanner has not moved.
@@ -137,8 +137,9 @@ impl<'a> Scanner<'a> {
         Self { seed, check, window, window_at: position, position, end }
     }
 
-    /// Returns the segment position of the next frame. This position is past the window's end if the previous frame was
-    /// only partly in the window.
+    /// Returns the file position of the next batch's on-disk header.
+    ///
+    /// The position may lie past the scanner's buffer, because a header-only scan skips records without reading them.
     pub fn position(&self) -> u64 {
         self.position
     }

@@ -1,18 +1,24 @@
-//! Decides which logs *adopt* a full journal file. To adopt a file is to hard-link it as a segment instead of copying
-//! its batches, so the batches are written to disk only once.
+//! Decides which logs *adopt* a full journal file. A log adopts a file by hard-linking the file as one of its segments.
+//! The log's batches then need no copy from the journal, so they are written to disk only once.
 //!
-//! A full file is *offered* to a group of logs if all of the following hold:
+//! Several logs can adopt the same file, and each log reads only its own batches from the file. A group of logs
+//! qualifies only if all of the following hold:
 //!
 //! - Each log's batches fill at least `1 / SHARES_MAX` of the file.
 //! - Together, their batches fill at least three quarters of the file.
 //! - The logs have the same retention settings.
 //!
-//! These logs become *hot*: they are expected to fill the next file too. A hot log keeps new batches in memory and
-//! waits until that file is full. It stops waiting on shutdown, when memory or journal space runs low, or after
-//! [`WAIT_MAX`]. All other logs copy their batches to segments as usual.
+//! Logs that qualified are expected to fill the next file too. They keep their new batches in memory and wait until
+//! that file is full. The wait ends early on shutdown, when memory or journal space runs low, or after [`WAIT_MAX`].
+//! All other logs copy their batches to segments as usual.
 //!
-//! An adopted file goes through the steps below. The journal first marks the file so that it is not recycled. In the
-//! last step the journal removes its own link, and only the segments' links remain.
+//! Adoption takes these steps, which the diagram summarizes:
+//!
+//! 1. The file is full, and the log's batches in the file are below the high watermark.
+//! 2. The journal marks the file as adopted, so that the file is not recycled.
+//! 3. The file is hard-linked into the log's folder, and the folder is synced.
+//! 4. A checkpoint records the new segment.
+//! 5. The file is unlinked from the journal's directory. Only the segments' links remain.
 //!
 //! ```text
 //! file full, batches below the high watermark -> marked in the journal -> linked -> folder synced
@@ -34,30 +40,34 @@ use crate::log::segment::format::SegmentHeader;
 use crate::log::{Lsn, Slot};
 use crate::time::Instant;
 
-/// Maximum number of logs that may hard-link the same journal file as a segment. Each log's batches must fill at least
-/// `1 / SHARES_MAX` of the file. This limits read amplification: a disk read for one log also fetches the other logs'
-/// batches.
+/// Maximum number of logs that may hard-link the same journal file and use it as a segment.
+///
+/// Each log's batches must fill at least `1 / SHARES_MAX` of the file. The logs' batches are interleaved, so a smaller
+/// share would make reads fetch too much of other logs' data.
 const SHARES_MAX: u64 = 16;
-/// Maximum time that logs wait for the current journal file to fill, so that they can hard-link it as a segment. The
-/// time counts from when the previous file filled. If a file takes longer, traffic is low and copying is cheap.
+/// Maximum time that logs postpone copying batches to segments, in the hope of hard-linking the journal file instead.
+///
+/// Only a full file can be linked. The time counts from when the previous file became full. If a file fills more
+/// slowly, traffic is so low that copying is cheap.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Adoptions {
-    /// Full journal files that logs may hard-link as segments, oldest first. Each may still hold batches that are not
-    /// yet in a segment.
+    /// Full journal files that logs may hard-link as segments instead of copying their batches, oldest first. Files
+    /// that no log needs any more are removed from the queue lazily.
     offers: VecDeque<Offer>,
-    /// The logs that were allowed to hard-link the last full journal file. They wait for the next file to fill.
+    /// The logs that dominated the most recently filled journal file. These logs postpone their segment writes,
+    /// expecting to reuse the next journal file as a segment.
     hot: Vec<Slot>,
-    /// When the logs in `hot` stop waiting for the next journal file.
+    /// When the high-volume logs stop postponing their segment writes, unless the current journal file fills first.
     hot_until: Instant,
     /// Sequence number of the last chunk in the most recently filled journal file.
     full: u64,
-    /// The recent appends as `(chunk sequence number, log, bytes)`, oldest first. Consecutive appends to the same log
-    /// in the same chunk are merged into one entry. When a journal file is full, the entries for its chunks are
-    /// removed.
+    /// Recent appends as `(sequence number of the journal write, log, bytes)`, oldest first. Used to compute each log's
+    /// share of a journal file once that file is full.
     appended: VecDeque<(u64, Slot, u64)>,
-    /// Logs whose segment writes are suspended until they can link a journal file as a segment.
+    /// Logs whose segment writes are suspended. The journal file that holds their batches may soon become a segment
+    /// itself, which would make those writes unnecessary.
     waiting: Vec<Slot>,
     /// Whether the file system has refused a hard link.
     is_unsupported: bool,
@@ -66,20 +76,22 @@ pub(super) struct Adoptions {
 #[derive(Debug)]
 struct Offer {
     file: FilledFile,
-    /// `(log, bytes of its batches in the file)` for each log that may link the file as a segment.
+    /// The logs that may hard-link this file as a segment, each with the number of bytes that its batches take up. Each
+    /// log reads only its own batches from the shared file.
     shares: Vec<(Slot, u64)>,
 }
 
 /// How a log's next batch gets from the journal into a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Route {
-    /// The batch is copied to a segment, along with the log's later batches. The field is the sequence number of the
-    /// last journal chunk to copy from.
+    /// Copy the log's batches from the journal into a segment file. The field is the sequence number of the last
+    /// journal write to include.
     Copy(u64),
-    /// The batch waits so that its journal file can be hard-linked later. The file must first be full, and the log's
-    /// batches in it must be below the high watermark.
+    /// Do not copy the batch, because its journal file may soon be hard-linked as a segment. Wait until the file is
+    /// full and the log's batches in the file are below the high watermark.
     Wait,
-    /// The batch's journal file is hard-linked as a segment. The number is an index into `Adoptions::offers`.
+    /// Hard-link the full journal file that holds the batch, so that the file becomes a segment of the log. The field
+    /// is the file's index in `Adoptions::offers`, the list of files that are available for linking.
     Adopt(usize),
 }
 
@@ -91,8 +103,8 @@ impl Adoptions {
         }
     }
 
-    /// If any log is waiting to hard-link the next journal file as a segment, returns the sequence number of the last
-    /// chunk (journal write) in the newest full file.
+    /// Returns the sequence number of the last write in the newest full journal file, if any logs are postponing
+    /// segment writes. Those logs hold back only later batches, hoping to hard-link the next file as a segment.
     pub fn waits_after(&self) -> Option<u64> {
         (!self.hot.is_empty()).then_some(self.full)
     }
@@ -113,8 +125,9 @@ fn unmoved_in<'a>(log: &'a Log, file: &FilledFile) -> impl DoubleEndedIterator<I
 }
 
 impl Storage {
-    /// Decides, for each newly filled journal file, which logs may hard-link it as a segment. Also resumes the segment
-    /// writes of logs that have stopped waiting for a journal file to fill.
+    /// For each journal file that has just filled, selects the logs that may hard-link the file as a segment.
+    ///
+    /// Also resumes the logs that no longer need to wait for such a link.
     pub(super) fn step_adoptions(&mut self, noted: &dyn Noted) {
         while let Some(file) = self.journal.as_mut().and_then(|journal| journal.poll_full_file()) {
             self.offer(file);
@@ -151,7 +164,8 @@ impl Storage {
         self.adoptions.hot_until = self.now + WAIT_MAX;
     }
 
-    /// Returns `(log, bytes of its batches in the file)` for each log that may link `file` as a segment.
+    /// Selects the logs that may hard-link the full journal file `file` as a segment. Returns each selected log with
+    /// the total size of its batches in the file, in bytes.
     fn take_shares(&mut self, file: &FilledFile) -> Vec<(Slot, u64)> {
         let file_bytes = self.config.journal.file_bytes;
         let count = self.adoptions.appended.partition_point(|(chunk, ..)| chunk <= file.chunks().end());
@@ -226,7 +240,7 @@ impl Storage {
         if left < share / 4 * 3 { Route::Copy(end) } else { Route::Adopt(at) }
     }
 
-    /// Whether there is enough memory and journal space to postpone copying batches to segments.
+    /// Whether memory and the journal have enough free space for logs to postpone their segment writes.
     fn has_room_to_wait(&self) -> bool {
         let Some(journal) = &self.journal else { return false };
         self.stop == Stop::No

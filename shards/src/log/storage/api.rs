@@ -23,26 +23,34 @@ pub struct StorageConfig {
     /// oldest batches are evicted. A batch cannot be evicted until it has been written to a segment.
     pub tail_bytes_max: u64,
     /// Soft limit on the size of the batches not yet written to a segment, in bytes. Above this limit, the oldest
-    /// batches are written without delay. Throttling of producers begins a quarter of the way from this limit to
-    /// `unmoved_bytes_max`.
+    /// batches are written without delay.
+    ///
+    /// Producer throttling starts a quarter of the way from this limit to the hard limit, `unmoved_bytes_max`.
     pub unmoved_bytes_soft: u64,
     /// Limit on the size of the batches that are not yet written to a segment, in bytes. At
     /// this limit, appends are refused, and recovery pauses until enough batches are written.
     pub unmoved_bytes_max: u64,
-    /// Journal size that triggers a checkpoint, in bytes. Another checkpoint is due each time the journal has grown by
-    /// a quarter of this size. `checkpoints.rs` has the other triggers.
+    /// Journal size that triggers a checkpoint, in bytes. The trigger fires when both of these hold:
+    /// - The journal has at least this size.
+    /// - The journal has grown by at least a quarter of this size since the last checkpoint.
+    ///
+    /// `checkpoints.rs` has the other triggers.
     pub checkpoint_bytes: u64,
     /// Maximum size of the journal in bytes. Old files that a checkpoint has made obsolete do not count. Above half of
     /// this limit, producers are throttled. At the limit, appends are refused.
     pub journal_bytes_max: u64,
-    /// A log's batches are written to a segment once this many of its bytes are only in the journal. If the log's
-    /// segment size is smaller, that size applies instead. A batch is written only after it is durable in the journal.
+    /// Number of bytes that a log accumulates in the journal before its batches are copied to a segment. The threshold
+    /// is capped at the log's segment size. A batch is copied only after it is durable in the journal.
     pub move_bytes: u64,
-    /// Maximum number of logs whose files are written concurrently. The full limit applies only during recovery, or
-    /// while segment writes must catch up. At other times `WORKS_AT_EASE` applies, if it is lower.
+    /// Maximum number of logs whose files are written concurrently.
+    ///
+    /// Values above 4 take effect only during recovery, or while segment writes must catch up. Low concurrency keeps
+    /// journal writes fast.
     pub moves_in_flight_max: usize,
-    /// Maximum number of concurrent syncs for a checkpoint; at least 1. The full limit applies only while the journal
-    /// is filling up or the shard is stopping. At other times a lower limit may apply.
+    /// Maximum number of concurrent syncs for a checkpoint; at least 1.
+    ///
+    /// Values above 2 take effect only while the journal is filling up or the shard is stopping. Low concurrency keeps
+    /// journal writes from queueing behind the syncs.
     pub syncs_in_flight_max: usize,
     /// Wall-clock time at [`crate::time::Instant::ZERO`], in ms since the epoch.
     /// [`super::Storage::set_wall_clock`] corrects it later.
@@ -58,7 +66,7 @@ pub struct StorageConfig {
 }
 
 impl StorageConfig {
-    /// Returns the default limits for a shard that owns all partitions and uses the given journal settings.
+    /// Returns the default configuration with the given journal settings. By default, the shard owns all partitions.
     pub fn new(journal: JournalConfig) -> Self {
         const MIB: u64 = 1024 * 1024;
         let cleaner = CleanerLimits { batch_bytes_max: journal.batch_bytes_max, ..CleanerLimits::default() };
@@ -102,8 +110,10 @@ impl Owned {
 
 /// Access to the replication state that a shard keeps for each log. [`super::Storage::poll_op`] needs it.
 pub trait Noted {
-    /// Copies the log's replication state, as of its last journal entry, into `state`. Sets the fields
-    /// `high_watermark`, `epochs`, `producers`, `superseded` and `ledger`.
+    /// Fills `state` with the log's replication state as of the log's last journal entry. Sets these fields:
+    /// - `high_watermark` and `epochs`;
+    /// - `producers`, and their undo records in `superseded`;
+    /// - `ledger`, the transaction state.
     fn noted(&self, slot: Slot, state: &mut LogState);
 
     /// Returns the high watermark of the log. Retention and compaction do not touch the records at or after it.
@@ -127,7 +137,7 @@ pub trait Noted {
 pub struct ReadRequest {
     /// Offset at which the read begins. The first batch returned is the one that holds it.
     pub from: Offset,
-    /// Offset at which the read ends. Only batches that end at or before it are returned.
+    /// Exclusive end offset of the read. A batch is returned only if all its offsets are lower.
     pub below: Offset,
     /// Maximum total size of the returned batches, in bytes. If `first_whole` is set, the first batch may exceed it.
     pub bytes_max: usize,
@@ -144,7 +154,8 @@ pub enum Found {
     Memory(Vec<Bytes>),
     /// The batches must be read from disk. [`StorageEvent::Read`] follows, with the same ticket.
     Later,
-    /// No batch fits the requested range and size, or the log does not exist. No event follows.
+    /// No batch fits the requested range and size, or the log does not exist. This result is final: no
+    /// `StorageEvent::Read` follows.
     Nothing,
 }
 
@@ -153,9 +164,9 @@ pub enum Found {
 pub enum FoundBatch {
     /// The first matching batch, which was in memory.
     Memory(Bytes),
-    /// The batch must be searched for on disk. [`StorageEvent::FoundBatch`] follows, with the same ticket.
+    /// The search needs the disk. The result follows as a [`StorageEvent::FoundBatch`] with the caller's request id.
     Later,
-    /// No batch matches, or the log does not exist. No event follows.
+    /// No batch matches, or the log does not exist. This result is final: no `StorageEvent::FoundBatch` follows.
     Nothing,
 }
 
@@ -179,26 +190,27 @@ pub enum StorageEvent {
         header: BatchHeader,
         /// The batch's base offset.
         base: Offset,
-        /// Whether this batch is already reflected in the leader epochs, producers and high watermark that the
-        /// `Restored` event reported.
+        /// Whether the checkpoint's replication state (leader epochs, producers, high watermark) already includes this
+        /// batch. If so, the replay restores only the batch's data.
         is_noted: bool,
     },
-    /// The batch in the preceding [`Self::ReplayedBatch`] event is transactional. The log's restored transaction state
-    /// does not include it yet, so the caller must apply `entry` to that state.
+    /// Follows the [`Self::ReplayedBatch`] event of a transactional batch that the checkpoint's transaction state
+    /// lacks. The caller must add the batch to the log's transaction state.
     ReplayedTransactional {
         /// The log that the batch was added to.
         slot: Slot,
-        /// The batch's effect on the log's transaction state.
+        /// The data to add: the batch's producer, offset and timestamp, and any commit or abort marker.
         entry: Entry,
     },
-    /// Recovery has truncated a log, advanced the log start offset, or dropped the log.
+    /// Recovery has applied a *note*: a log truncation, a new log start offset or a log deletion. The note usually
+    /// comes from the journal, but recovery also creates notes to repair a log.
     ReplayedNote {
         /// The log that was changed. After [`Note::Dropped`] this id is invalid.
         slot: Slot,
         /// The change that was applied.
         note: Note,
-        /// Whether this change is already reflected in the leader epochs, producers and high watermark that the
-        /// `Restored` event reported.
+        /// Whether the checkpoint's replication state (leader epochs, producers, high watermark) already includes this
+        /// change. If so, the replay updates only the log's data.
         is_noted: bool,
     },
     /// Recovery is complete: logs can be opened and appended to.
@@ -208,8 +220,10 @@ pub enum StorageEvent {
         /// The end of the last durable journal chunk.
         upto: Marker,
     },
-    /// [`super::Storage::over_backlog`] is `false` again. While it was `true`, the caller held back the
-    /// acknowledgements for [`crate::log::journal::Urgency::Lazy`] appends. The caller may now send them.
+    /// The journal's writes have caught up, and [`super::Storage::over_backlog`] is `false` again.
+    ///
+    /// The caller may now send the acknowledgements that it held back for [`crate::log::journal::Urgency::Lazy`]
+    /// appends.
     BacklogCleared,
     /// The disk has space again. This event is sent after the journal has refused appends with
     /// [`crate::log::journal::AppendRefused::Full`].

@@ -1,15 +1,18 @@
 //! Writes the checkpoints of one shard. A checkpoint makes the segments durable and records the state of every log, so
-//! that old journal files can be released. It has four phases:
+//! that old journal files can be released. A checkpoint has four phases:
 //!
-//! 1. *Moving*: journal entries are applied to the segments, up to a target position. Normally the target is the last
-//!    entry that was flushed when the checkpoint began. However, a log can turn a whole journal file into a segment
-//!    with a hard link. If a log is waiting to do so with the current file, the target is the end of the previous file.
-//! 2. *Syncing*: for each log, the checkpoint takes a snapshot of the log's state, syncs its changed segments and its
-//!    folder, and then encodes the snapshot. Batches continue to be written to segments meanwhile.
+//! 1. *Moving*: journal entries are applied to the segments, up to a target position.
+//! 2. *Syncing*: for each log, the checkpoint takes a snapshot of the log's state and syncs the log's changed segments
+//!    and folder. Then the snapshot is encoded. Batches continue to be written to segments meanwhile.
 //! 3. *Flushing*: the journal is flushed up to the newest entry that the encoded checkpoint reflects.
-//! 4. *Replacing*: the new checkpoint file replaces the previous one. Only then does the journal release files.
+//! 4. *Replacing*: the new checkpoint file replaces the previous file. Only then does the journal release files.
 //!
-//! The final checkpoint of a clean shutdown takes the same steps, but its target is the end of the journal.
+//! The target of phase 1 is normally the last entry that was flushed when the checkpoint began. There are two
+//! exceptions:
+//!
+//! - For the final checkpoint of a clean shutdown, the target is the end of the journal.
+//! - High-volume logs may hold back the batches in the current journal file (`adoption.rs`). The target is then the end
+//!   of the previous file, so that the checkpoint need not wait for those batches.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -26,22 +29,26 @@ use crate::time::Instant;
 
 /// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
-/// When a checkpoint counts logs against `LOGS_PER_TURN`, this many segments count as one extra log. They take about as
-/// long to encode as a log does.
+/// Cost of encoding one log's fixed state, relative to encoding one segment's metadata. A checkpoint uses this ratio to
+/// limit its work per event loop iteration.
 const SEGMENTS_AS_LOG: usize = 16;
-/// While a shard hard-links journal files as segments, it checkpoints twice as often, provided that it has at most this
-/// many segments. Such checkpoints are cheap: there are few segments to record, and hard-linked segments need no sync.
+/// Maximum number of segments at which a shard may double its checkpoint frequency.
+///
+/// The doubling applies only while journal files are hard-linked as segments. Checkpoints are cheap then, because
+/// linked segments need no sync.
 const FEW_SEGMENTS: u64 = 10_000;
 /// Limit on a checkpoint's concurrent syncs while the journal has enough room. The limit is low so that journal writes
 /// do not queue behind the syncs. In a test with 10,000 files, a journal flush took 5 times as long with 32 concurrent
 /// syncs, but only 1.5 times as long with 2.
 const SYNCS_AT_EASE: usize = 2;
-/// Interval between checkpoints when the journal is larger than `checkpoint_bytes` but has almost stopped growing.
-/// Normally, growth triggers the next checkpoint. Without this timer, an idle journal would never release the entries
-/// that were appended during the last checkpoint.
+/// Time after a checkpoint at which a timer starts the next checkpoint, so that the journal shrinks even if appends
+/// stop.
+///
+/// The timer runs only if the journal exceeds its checkpoint threshold by a whole file. Something must also have been
+/// flushed since the last checkpoint began.
 const REST_MAX: Duration = Duration::from_secs(5);
-/// A checkpoint is forced at most this long after compaction replaces a file, because the old file can be removed only
-/// after a checkpoint.
+/// Maximum delay between a compaction and the start of the next checkpoint. The files that the compaction replaced can
+/// be removed only after a checkpoint, so this delay limits how long they occupy the disk.
 const DOOMED_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
@@ -49,29 +56,31 @@ pub(super) struct Checkpoints {
     state: State,
     /// Sequence number of the most recently started checkpoint. Numbering begins at 1.
     number: u64,
-    /// Size of the journal after the last checkpoint, in bytes.
+    /// The journal's size in bytes at the moment when the last checkpoint completed.
     live_then: u64,
-    /// Sequence number of the last journal chunk that was durable when the latest checkpoint began.
+    /// The journal's flush position at the start of the latest checkpoint, as a write sequence number.
     flushed_then: u64,
     /// When the last checkpoint was completed.
     ended: Instant,
-    /// The deadline for starting the next checkpoint, even if the journal has almost stopped growing; see [`REST_MAX`].
+    /// Deadline for starting the next checkpoint: [`REST_MAX`] after the last checkpoint. `None` if the journal is
+    /// small or nothing new was flushed.
     rest_at: Option<Instant>,
     /// Whether the checkpoint in progress is the final checkpoint of a clean shutdown.
     is_last: bool,
-    /// Whether appends are refused until the next checkpoint is complete.
+    /// Whether recovery truncated a damaged journal and so requires a new checkpoint. Appends are refused until then.
     is_needed: bool,
     /// Whether the final checkpoint of a clean shutdown is complete.
     is_clean: bool,
-    /// Partitions that were dropped after the checkpoint in progress had recorded their state. If such a partition is
-    /// recreated, this checkpoint skips the new log.
+    /// Partitions that were deleted after the checkpoint in progress recorded them. The checkpoint skips them from then
+    /// on, so that a recreated partition is not recorded twice.
     replaced: BTreeSet<PartitionId>,
     /// Segments that compaction has replaced, but that the last checkpoint still references.
     doomed: Vec<Doomed>,
     /// Segments that compaction has replaced and that the checkpoint in progress does not reference. They are removed
     /// when that checkpoint completes.
     removable: Vec<Doomed>,
-    /// When the oldest entry in `doomed` was added.
+    /// When compaction replaced the oldest segment that still awaits a checkpoint. Only a checkpoint allows such a
+    /// segment to be removed.
     doomed_since: Option<Instant>,
 }
 
@@ -106,19 +115,20 @@ struct Syncing {
     /// Syncs that are not issued yet.
     todo: VecDeque<UnderWay>,
     under_way: usize,
-    /// Limit on syncs in flight (`under_way`), as of the last event loop iteration.
+    /// Current maximum number of syncs in flight. The maximum depends on how full the journal is, so it is recomputed
+    /// in each event loop iteration.
     syncs_max: usize,
     failed: bool,
 }
 
-/// A snapshot of a log's state, taken when the checkpoint requests the syncs of the log's files. The snapshot is
-/// encoded after those syncs complete.
+/// A snapshot of one log's state, which is added to the checkpoint once the log's files are synced.
 #[derive(Debug)]
 struct Open {
     state: LogState,
     /// Number of syncs that are not done yet.
     left: usize,
-    /// The value of [`Log::changes`] when the syncs were requested.
+    /// The value of [`Log::changes`] when `self.state` was captured. If the counter has changed since, files may have
+    /// been deleted on purpose, so a sync may find its file missing without error.
     changes: u32,
 }
 
@@ -130,8 +140,9 @@ struct Encoded {
 }
 
 impl Checkpoints {
-    /// Returns the journal position up to which entries must be applied to the segments before the checkpoint can
-    /// continue. Returns `None` unless a checkpoint is in its `Moving` phase.
+    /// Returns the journal position that the checkpoint in progress is waiting for. All entries up to that position
+    /// must reach the segments before the checkpoint continues. Returns `None` if no checkpoint is waiting for segment
+    /// writes.
     pub fn target(&self) -> Option<Lsn> {
         match self.state {
             State::Moving { target } => Some(target),
@@ -139,18 +150,17 @@ impl Checkpoints {
         }
     }
 
-    /// Whether a checkpoint is syncing segments. In this phase, the checkpoint snapshots a log's segments before it
-    /// reads the log's replication state. The recorded segments may therefore be older than the recorded replication
-    /// state.
+    /// Whether a checkpoint is in the phase that syncs the segments.
+    ///
+    /// Such a checkpoint may record a log's segment list from before this call, with replication state from after it.
     pub fn is_syncing(&self) -> bool {
         matches!(self.state, State::Syncing(_))
     }
 
-    /// Forces a checkpoint, and refuses appends until it is complete.
+    /// Forces a checkpoint, and refuses appends until the checkpoint is complete.
     ///
-    /// This is necessary when the journal has lost entries that the last checkpoint covers. New entries would reuse the
-    /// positions of the lost ones. After a crash, recovery from the old checkpoint would then treat the new entries as
-    /// already applied and skip them.
+    /// Call this after truncating a damaged journal. New entries will reuse journal positions that the old checkpoint
+    /// may mark as applied, so a later recovery would skip those entries.
     pub fn need(&mut self) {
         self.is_needed = true;
     }
@@ -163,8 +173,10 @@ impl Checkpoints {
         self.is_clean
     }
 
-    /// Handles the drop of a partition's log. `checkpointed` is
-    /// the number of the last checkpoint that includes the log.
+    /// Handles the deletion of a log. If the checkpoint in progress has recorded the log, that checkpoint will skip a
+    /// recreated log of the same partition.
+    ///
+    /// `checkpointed` is the number of the last checkpoint that includes the log.
     pub fn on_dropped(&mut self, partition: PartitionId, checkpointed: u64) {
         if checkpointed == self.number && !matches!(self.state, State::Idle) {
             self.replaced.insert(partition);
@@ -175,24 +187,23 @@ impl Checkpoints {
         self.removable.retain(|old| old.name.partition != partition);
     }
 
-    /// Schedules the removal of a segment that compaction has replaced. The removal follows once no checkpoint
-    /// references the segment. `end` is the segment's end offset.
+    /// Schedules a segment for removal after compaction has replaced it. The files stay on disk while a checkpoint
+    /// references them. `end` is the segment's end offset.
     pub fn doom(&mut self, now: Instant, name: SegmentName, end: Offset) {
         self.doomed.push(Doomed { name, end });
         self.doomed_since.get_or_insert(now);
     }
 
-    /// Returns the files of the segments that compaction has replaced and that lie wholly outside the offsets
-    /// `start..end`. The caller must remove these files at once, because they are no longer tracked here.
+    /// Returns the files that compaction has replaced and that lie wholly outside the log's offsets, `start..end`. The
+    /// caller must remove these files at once, without waiting for a checkpoint:
     ///
-    /// Replaced files normally stay until no checkpoint references them. Early removal is safe here, because recovery
-    /// would replay the truncation or new log start (a [`Note`](crate::log::Note)) that made the files obsolete. Early
-    /// removal is also necessary, for two reasons:
+    /// - A new segment may reuse the name of a file past the log's end.
+    /// - A file before the log's start would show up as an offset gap in a recovery without a checkpoint. Its removal
+    ///   must be durable before the journal discards the entry that advanced the start. The same holds for the removal
+    ///   of the file that replaced it.
     ///
-    /// - A new segment may reuse the name of a replaced segment that lies past the log's end.
-    /// - A file below the log start offset must not reappear after a crash. A rebuild without a checkpoint would
-    ///   mistake it for the beginning of the log, followed by a gap. So both the replaced files and their replacements
-    ///   must be durably deleted while the journal still holds the entry that advanced the start.
+    /// The early removal is safe, because recovery replays the truncation or new log start that made the files
+    /// obsolete.
     pub fn take_doomed(
         &mut self,
         partition: PartitionId,
@@ -277,8 +288,8 @@ impl Storage {
         self.checkpoints.state = State::Moving { target };
     }
 
-    /// Whether the checkpoint may begin its syncs. The final checkpoint of a clean shutdown first waits for all pending
-    /// file operations, since that checkpoint guarantees that the logs' folders hold no stray files.
+    /// Whether the checkpoint may begin its syncs. Only the final checkpoint of a clean shutdown must wait, until all
+    /// file operations have ended. The next startup relies on finding no stray files.
     fn may_sync(&self) -> bool {
         !self.checkpoints.is_last || (self.untidy.is_empty() && self.works == 0 && self.removing.is_empty())
     }
@@ -312,8 +323,10 @@ impl Storage {
         self.checkpoints.doomed_since = None;
     }
 
-    /// Returns the limit on concurrent syncs. The limit stays low to favor journal writes, until the journal needs the
-    /// space that the checkpoint will release.
+    /// Returns how many syncs a checkpoint may have in flight now.
+    ///
+    /// The number is normally low, so that journal writes do not queue behind the syncs. The number rises to the
+    /// configured maximum when the journal is filling up or the shard is stopping.
     fn syncs_max(&self) -> usize {
         let live = self.journal.as_ref().map_or(0, |journal| journal.live_bytes());
         // Producers are throttled above half of the limit, and this is well below that.
@@ -365,7 +378,7 @@ impl Storage {
         }
     }
 
-    /// Records the state of a log's segments, and queues the syncs that make this state durable.
+    /// Starts checkpointing one log: stores a snapshot of its segment list in `syncing`, and queues syncs of its files.
     fn open_log(&mut self, syncing: &mut Syncing, slot: Slot) {
         let Some(log) = self.logs[slot.0 as usize].as_deref_mut() else { return };
         let is_replaced = self.checkpoints.replaced.contains(&log.partition);
@@ -455,9 +468,10 @@ impl Storage {
         syncing.encoder.log(&state);
     }
 
-    /// Adds a tombstone to the checkpoint for each dropped partition that may still have entries in the journal. A
-    /// tombstone is an empty log that stores the position of the partition's last journal entry. Recovery skips the
-    /// partition's entries up to that position.
+    /// Adds a deletion marker to the checkpoint for each deleted partition that may still have entries in the journal.
+    ///
+    /// The marker stores the position of the partition's last journal entry. Recovery skips the partition's entries up
+    /// to that position. In the checkpoint file, the marker has the same format as the state of an empty log.
     fn encode_tombs(&mut self, encoder: &mut Encoder, noted: &mut Lsn) {
         let number = self.checkpoints.number;
         let unnoted = self.undropped.iter().filter_map(|&slot| self.log(slot));

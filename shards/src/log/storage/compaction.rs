@@ -30,8 +30,8 @@ use crate::time::Instant;
 /// Number of bytes that a compaction job may read, decompress and write in one time slice, before it yields the core.
 /// Any overrun is deducted from the following slices.
 const SLICE_BYTES: u64 = 256 * 1024;
-/// Sets the capacity (the largest burst) of the token bucket that limits the compaction rate. The capacity is the rate
-/// in bytes per second divided by this number, but at least `SLICE_BYTES`.
+/// The compaction rate limiter allows a burst of `bytes per second / BURST_PER_SECOND` bytes, or of `SLICE_BYTES` if
+/// that is more.
 const BURST_PER_SECOND: u64 = 10;
 /// Delay before retrying a compaction that had to wait for the log's last stable offset to advance.
 const AGAIN_MS: i64 = 10_000;
@@ -47,16 +47,17 @@ pub(super) struct Compactions {
     later: BTreeSet<(i64, Slot)>,
     /// Logs that are due for compaction. Those with the largest share of uncompacted bytes come first.
     ready: BTreeSet<(Reverse<u32>, Slot)>,
-    /// Maps each scheduled log to its key in `later` or `ready`.
+    /// Each log's place in the compaction schedule: its next check time, or its priority if the log is already due.
     places: BTreeMap<Slot, Place>,
     /// Maps a log to the segment in which compaction found corruption. A log is not compacted while it contains that
     /// segment.
     damaged: BTreeMap<Slot, SegmentName>,
-    /// Logs whose files must not be changed yet. Each log waits until its compaction has ended, or until the files that
-    /// the compaction replaced have been removed.
+    /// Logs that must wait before changing their files. Each log waits for its compaction to end, or for the removal of
+    /// files that a compaction replaced.
     held: Vec<Slot>,
     bandwidth: Bandwidth,
-    /// Whether the running job has already received a byte budget in this event loop iteration.
+    /// Whether the running compaction has already had its time slice in this event loop iteration. A compaction gets at
+    /// most one slice per iteration, so that other work is not held up.
     is_turn_over: bool,
 }
 
@@ -147,7 +148,7 @@ impl Compactions {
         self.job.is_some()
     }
 
-    /// Handles a disk event and returns `true` if the event belongs to the running job.
+    /// Offers a disk event to the running compaction. Returns `false` and does nothing if the event is unrelated.
     pub fn handle(&mut self, event: &DiskEvent) -> bool {
         self.job.as_mut().is_some_and(|job| job.cleaning.handle(event))
     }
@@ -192,8 +193,9 @@ impl Compactions {
 }
 
 impl Storage {
-    /// Returns an offset below which compaction has removed all aborted records from the log. The same holds for the
-    /// segments listed in any checkpoint that is encoded after this call.
+    /// Returns an offset below which compaction has removed all aborted records from the log.
+    ///
+    /// The same holds for the segments in every checkpoint that is encoded after this call.
     pub fn compacted_before(&self, slot: Slot) -> Offset {
         // A pending truncation may lower `cleaned`.
         let log = self.live(slot).filter(|log| log.notes.is_empty() && !self.checkpoints.is_syncing());
@@ -240,7 +242,8 @@ impl Storage {
         Some(self.when_wall_reads(at))
     }
 
-    /// Whether an immediate compaction check was scheduled in this event loop iteration.
+    /// Whether any log has an immediate compaction check pending. Always `false` while a compaction is running or
+    /// compactions are paused.
     pub(super) fn has_new_looks(&self) -> bool {
         let is_new = |(at, _): &(i64, Slot)| *at == i64::MIN;
         self.may_compact()
@@ -248,7 +251,7 @@ impl Storage {
             && self.compactions.later.first().is_some_and(is_new)
     }
 
-    /// Continues the running job, or begins one if a log is due.
+    /// Continues the compaction in progress. If there is none, starts compacting the next log that needs it.
     pub(super) fn step_compaction(&mut self, noted: &dyn Noted) {
         if !self.is_running() {
             return;
@@ -457,24 +460,26 @@ impl Storage {
         }
     }
 
-    /// Whether applying this journal entry ([`Note`]) removes or truncates segments. Such an entry must wait while the
-    /// log is being compacted, or while files that a compaction replaced are being removed.
+    /// Whether the log change `note` conflicts with compaction, and so must wait for any compaction of the log.
     ///
-    /// The result is always `true` for a truncation, even one that changes no segment. If the truncation did not wait,
-    /// a segment created after it could get the same name as one of those files.
+    /// Truncations and log deletions always conflict. A new log start offset conflicts only if it removes a segment.
     pub(super) fn changes_segments(&self, slot: Slot, note: Note) -> bool {
         match note {
             Note::Started { start } => {
                 let first = self.log(slot).and_then(|log| log.segments.first());
                 first.is_some_and(|first| first.end <= start)
             }
+            // Even a truncation that changes no segment conflicts. A later segment could reuse the name of a replaced
+            // file that is still being removed.
             Note::Truncated { .. } | Note::Dropped => true,
         }
     }
 
-    /// Whether a change to the log's files must wait. It must wait while the log is being compacted, and while files
-    /// that a compaction replaced are being removed. In either case, this call suspends the log's file updates until
-    /// the wait is over. It also cancels the log's compaction, if one is running.
+    /// Suspends updates to the log's files while a compaction is using those files. Returns `true` if it suspended
+    /// them.
+    ///
+    /// Also cancels a running compaction of the log. Updates resume once the compaction has ended, or once the files
+    /// that it replaced are removed.
     pub(super) fn waits_for_compaction(&mut self, slot: Slot) -> bool {
         let Some(log) = self.log(slot) else { return false };
         let partition = log.partition;

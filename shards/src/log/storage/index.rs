@@ -11,7 +11,8 @@ use crate::log::segment::index::{
 /// In-memory state of the active segment's index file.
 #[derive(Clone, Debug)]
 pub(super) enum IndexState {
-    /// The file has not been read yet. It must be read before the segment grows.
+    /// The index file has not been loaded yet. The file must be loaded before batches are appended to the segment,
+    /// because new index entries continue from the file's last valid entry.
     Unknown,
     Known(GrowingIndex),
 }

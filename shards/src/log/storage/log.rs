@@ -30,15 +30,16 @@ pub(super) struct Log {
     /// Position of the log's last journal entry. For a log without entries, this is where the journal ended when the
     /// log was created.
     pub last: Lsn,
-    /// Position of the last journal entry that truncated the log, or advanced the start offset past the end offset.
+    /// Journal position of the latest entry that discarded the log's newest records. Such an entry truncates the log,
+    /// deletes the log, or moves the log start offset past the log end.
     pub cut: Lsn,
     /// The newest batches, kept in memory. They have no gaps and extend to the log end offset. They include every batch
     /// that is not yet written to a segment.
     pub tail: VecDeque<TailBatch>,
     /// Number of batches at the front of `tail` that are also in a segment.
     pub tail_moved: usize,
-    /// The truncations, log start advances and drops that are in the journal but not yet applied to the segments,
-    /// oldest first. All of them come after `moved.lsn`.
+    /// Truncations, new log start offsets and log deletions that still have to be applied to the segment files, oldest
+    /// first. In the journal, all of them come after `moved.lsn`.
     pub notes: VecDeque<PendingNote>,
     /// Size of the batches in `tail` that are not yet written to a segment, in bytes.
     pub unmoved_bytes: u64,
@@ -50,9 +51,10 @@ pub(super) struct Log {
     pub segment_bytes: u64,
     /// Whether batches may be appended to the last segment.
     pub is_growing: bool,
-    /// The start time of the latest write to the log's segments. Until the first write after startup, it is the time at
-    /// which the log was restored or first configured. If records have missing or implausible timestamps, retention
-    /// assumes that they arrived no later than this time.
+    /// When the latest segment write began. Before the first write since startup, this is when the log was restored or
+    /// first configured.
+    ///
+    /// Retention falls back on this time if the last segment has no plausible record timestamp.
     pub grown: Option<Instant>,
     /// The index file of the active segment.
     pub index: IndexState,
@@ -69,21 +71,22 @@ pub(super) struct Log {
     pub leftover: Option<Box<Amendment>>,
     /// The file update in progress. Updates run one at a time, so that the log's files change in the right order.
     pub work: Option<Box<Work>>,
-    /// The log's key in `Storage::waiting` or `Storage::busy`: the result of [`Self::first_unmoved`] at the time of
-    /// insertion.
+    /// The log's sort key in the scheduling sets `Storage::waiting` and `Storage::busy`, or `None` if it is in neither.
+    /// The key is the position of the oldest journal entry that the segments still lack.
     pub key: Option<Lsn>,
-    /// Whether the log is in `Storage::ripe`, the queue of logs whose segments are updated next.
+    /// Whether the log is queued to have its journal entries applied to its segments. The queue is `Storage::ripe`.
     pub is_ripe: bool,
-    /// The log's key in `Storage::expiries`: the time at which its first segment expires, in ms since the epoch.
+    /// When retention next checks the log, in ms since the epoch. Normally this is when the first segment expires.
+    /// `Storage::expiries` holds the same value.
     pub expiry_ms: Option<i64>,
     /// Journal position of the entry that dropped the log ([`Note::Dropped`]), if any. Lookups skip a dropped log.
     pub dropped: Option<Lsn>,
-    /// Whether the log was dropped while the journal could not accept the [`Note::Dropped`] entry. Lookups skip such a
-    /// log, and the entry is appended later.
+    /// Whether the log was deleted at a time when the journal had no room to record the deletion. Lookups already treat
+    /// the log as deleted. The [`Note::Dropped`] entry is appended once the journal has room.
     pub is_hidden: bool,
-    /// Number of truncations and deletions ([`Note`]) applied to the log's files. A checkpoint saves this count before
-    /// it syncs the files. If a sync finds a file missing, a changed count means that the file may have been removed on
-    /// purpose.
+    /// Counts how often the log's files were truncated, or trimmed to a new log start offset.
+    ///
+    /// A checkpoint that finds a file missing uses this counter to tell whether the file was deleted on purpose.
     pub changes: u32,
     /// Number of the last checkpoint that includes the log, or 0 if there is none.
     pub checkpointed: u64,
@@ -112,14 +115,16 @@ pub(super) struct PendingNote {
     pub note: Note,
 }
 
-/// How far the journal has been applied to a log's segments.
+/// The state of a log's segments, which lag behind the journal. The segments include all journal entries up to position
+/// `lsn`.
 ///
-/// All entries up to `lsn` are applied. Later entries are not, with one exception: an entry that advances the log start
-/// offset may be applied early (see [`Log::early_start`]). Recovery can safely apply such an entry a second time.
+/// The segments may also already reflect a later advance of the log start offset; see [`Log::early_start`]. Replaying
+/// that advance in recovery is harmless.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moved {
     pub lsn: Lsn,
-    /// The log start offset as of `lsn`. `start <= end`.
+    /// The log start offset as last applied to the segment files. It may lag behind the log's current start offset.
+    /// Never greater than `end`.
     pub start: Offset,
     pub end: Offset,
 }
@@ -127,21 +132,22 @@ pub(super) struct Moved {
 /// Whether a log's folder may have stray files. A stray file is one that belongs to none of the log's segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Tidy {
-    /// The folder is unchanged since the previous process exited. If that was a clean shutdown, there are no stray
-    /// files.
+    /// The folder is as the previous run left it. It needs a check for stray files unless that run shut down cleanly.
     AsLeft,
     /// The folder may have stray files. It must be listed before anything is written to it.
     Unknown,
-    /// The folder may have stray files, and the log was rebuilt without a checkpoint. The log's compacted segments must
-    /// be synced before stray files are removed. The previous process may have died before syncing a compaction's
-    /// output, in which case the stray files hold the only durable copy of the records.
+    /// The log was rebuilt from its segments, without a checkpoint, and the folder may have stray files.
+    ///
+    /// Sync the compacted segments before removing stray files. Until then, a stray compaction input may be the only
+    /// durable copy of its records.
     Rebuilt,
     /// The folder has no stray files.
     Tidied,
 }
 
 impl Log {
-    /// Creates an empty log. All of its future journal entries must come after the position `last`.
+    /// Creates an empty log. `last` is a position in the journal, and the log treats everything up to `last` as already
+    /// applied. The caller must add only entries with later positions.
     pub fn new(partition: PartitionId, last: Lsn) -> Self {
         Self {
             partition,
@@ -182,7 +188,7 @@ impl Log {
         SegmentName { partition: self.partition, base: segment.base, generation: segment.generation }
     }
 
-    /// Whether the log is empty and a checkpoint need not record it.
+    /// Whether the log is empty at offset 0, with no pending changes. A checkpoint need not record such a log.
     pub fn is_blank(&self) -> bool {
         self.end == Offset::ZERO
             && self.last == self.moved.lsn
@@ -198,7 +204,10 @@ impl Log {
         self.unmoved_bytes >= move_bytes.min(u64::from(self.config.segment_bytes))
     }
 
-    /// Whether the log has a maximum compaction lag, and writing its pending batches would roll a new segment.
+    /// Whether the active segment is due to roll, in a log with a maximum compaction lag.
+    ///
+    /// The caller should then write the pending batches now. That write closes the segment, and only closed segments
+    /// can be compacted.
     pub fn is_due_to_roll(&self, wall_ms: impl FnOnce() -> i64) -> bool {
         self.config.compaction_lag_ms_max.is_some()
             && self.unmoved_bytes > 0
@@ -226,19 +235,19 @@ impl Log {
         self.notes.front().is_some_and(|note| batch.is_none_or(|batch| note.lsn < batch))
     }
 
-    /// Returns the first entry of `notes` if it can be applied ahead of the batches that precede it in the journal.
-    /// Retention can then free space even on a full disk, since no batch has to be written first. The entry qualifies
-    /// if:
+    /// Returns a pending advance of the log start offset, if it may be applied ahead of earlier batches. This lets
+    /// retention free space even when a full disk blocks segment writes.
     ///
-    /// - it is durable: the number of its journal chunk is at most `flushed`, and
-    /// - it advances the log start offset, but not past the end of the segments (`moved.end`).
+    /// The advance must be the log's next pending change, must be durable, and must not pass the end of the segments.
+    /// `flushed` is the sequence number of the last durable journal write.
     pub fn early_start(&self, flushed: u64) -> Option<PendingNote> {
         let first = self.notes.front().filter(|first| first.lsn.chunk <= flushed)?;
         matches!(first.note, Note::Started { start } if start <= self.moved.end).then_some(*first)
     }
 
-    /// Returns the base offset of the oldest batch in memory, or the log end offset if there is none. A read uses the
-    /// segments only below this offset. At or above it, the segment files may still hold records that were truncated.
+    /// Returns the base offset of the oldest batch in memory, or the log end offset if there is none.
+    ///
+    /// Do not read this offset or later offsets from segments, because a truncation may not have reached the files yet.
     pub fn tail_base(&self) -> Offset {
         self.tail.front().map_or(self.end, |batch| batch.base)
     }
@@ -306,9 +315,10 @@ impl Log {
         bytes
     }
 
-    /// Evicts the batch at journal position `lsn`, if it is the log's oldest batch in memory. Returns `None` if the
-    /// batch cannot be evicted because it is not yet in a segment. Returns `Some` if the batch was evicted or was
-    /// already gone.
+    /// Evicts the batch at journal position `lsn` from memory. Batches must be evicted oldest first.
+    ///
+    /// Returns `Some` if the batch was evicted or was already gone. Returns `None` if the batch must stay because it is
+    /// not yet in a segment.
     pub fn evict(&mut self, lsn: Lsn) -> Option<()> {
         match self.tail.front() {
             Some(front) if front.lsn == lsn => {
@@ -327,9 +337,10 @@ impl Log {
         }
     }
 
-    /// Evicts the batches that end at or before `end`, because compaction has rewritten them in the segments. Batches
-    /// that are not yet in a segment stay. The evicted batches remain charged to the memory budget until they reach the
-    /// front of the eviction queue.
+    /// Drops the in-memory batches before offset `end`, because compaction has rewritten them on disk. Batches that are
+    /// not yet in a segment stay.
+    ///
+    /// The shard's memory accounting does not shrink until normal eviction reaches the dropped batches.
     pub fn evict_compacted(&mut self, end: Offset) {
         let count = self.tail.partition_point(|batch| batch.next <= end).min(self.tail_moved);
         self.tail.drain(..count);

@@ -19,7 +19,7 @@ pub(super) struct Memory {
     end: u64,
     /// Sequence number of the journal chunk that holds the newest batch.
     chunk: u64,
-    /// Where `chunk` begins in the journal. Positions count the bytes appended since the shard started.
+    /// Start of the journal write that holds the newest batch, in bytes appended since the shard started.
     chunk_at: u64,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Memory {
 pub(super) struct Held {
     pub slot: Slot,
     pub lsn: Lsn,
-    /// Where the batch begins in the journal. Positions count the bytes appended since the shard started.
+    /// The batch's start on a running count of journal bytes. The count begins at shard startup and spans all files.
     at: u64,
 }
 

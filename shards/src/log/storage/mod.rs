@@ -10,17 +10,26 @@
 //!
 //! A batch goes through these stages:
 //!
-//! 1. It is appended to the journal, kept in memory (`log.rs`, `memory.rs`) and flushed.
-//! 2. It is *moved*: written to the last segment of its log (`moves.rs`, `work.rs`). Only then may it be evicted from
-//!    memory. Reads take it from the segment afterwards (`reads.rs`). High-volume logs skip this write: a whole journal
-//!    file is hard-linked as a segment (`adoption.rs`, `returns.rs`).
+//! 1. The batch is appended to the journal, kept in memory (`log.rs`, `memory.rs`) and flushed.
+//! 2. The batch is *moved*: written to the last segment of its log (`moves.rs`, `work.rs`). Only then may the batch be
+//!    evicted from memory. Afterwards, reads take the batch from the segment (`reads.rs`).
 //! 3. A *checkpoint* makes the segment durable (`checkpoints.rs`). After that the journal no longer needs the batch.
 //!
-//! A *note* is a journal entry that holds no batch. It truncates a log, advances the log start offset, or drops the
-//! log.
+//! A high-volume log skips the write in stage 2 and hard-links a full journal file as a segment (`adoption.rs`,
+//! `returns.rs`). The file may hold batches of other logs too, which reads of the segment skip.
 //!
-//! The following orderings always hold. `a -> b` means that `a` happens before `b`. The *replay point* is where
-//! recovery starts to read the journal. A log is *encoded* when its state is added to the new checkpoint.
+//! A *note* is a journal entry that truncates a log, advances the log start offset, or deletes the log.
+//!
+//! A checkpoint takes these steps:
+//!
+//! 1. For each log, it syncs the segments and the folder, and then encodes the log's state.
+//! 2. It waits until the journal has flushed every entry that the encoded states reflect.
+//! 3. It replaces the previous checkpoint file with the new file.
+//! 4. It releases the journal files before the *replay point*, the position where recovery starts to read the journal.
+//!
+//! The invariants below always hold. The first two compare journal positions: for example, a log is never
+//! checkpointed further than it is written to segments. The last two order events in time: `a -> b` means that `a`
+//! happens before `b`.
 //!
 //! ```text
 //! checkpointed <= moved <= flushed <= appended      for each log, as positions in the journal
@@ -97,17 +106,19 @@ pub struct Storage {
     memory: Memory,
     /// Size of all batches that are not yet written to a segment, in bytes.
     unmoved_bytes: u64,
-    /// Whether the last append was refused because `unmoved_bytes` would have exceeded its limit.
+    /// Whether the last append found no room, because too many bytes were waiting to be written to segments. While the
+    /// flag is set, segment writes run at full speed.
     is_pressed: bool,
     /// Every journal chunk up to this sequence number is durable.
     flushed: u64,
     /// Logs that have journal entries not yet applied to their segments, and no file update in progress. The logs are
     /// sorted by the position of their first unapplied entry.
     waiting: BTreeSet<(Lsn, Slot)>,
-    /// Logs that have unapplied journal entries and a file update in progress, sorted like `waiting`.
+    /// Logs that have journal entries not yet applied to their segments, and a file update in progress or suspended.
+    /// The logs are sorted by the position of their first unapplied entry.
     busy: BTreeSet<(Lsn, Slot)>,
-    /// Queue of logs that are due to have their journal entries applied to their segments. Each item is
-    /// `(journal chunk sequence number, log)`. Work on the log may begin once that chunk is durable.
+    /// Queue of logs that are due to have journal entries applied to their segments. Only durable entries may be
+    /// applied, so each log is paired with the sequence number of the journal write to wait for.
     ripe: VecDeque<(u64, Slot)>,
     /// Logs whose folders must still be searched for leftover files.
     untidy: VecDeque<Slot>,
@@ -122,7 +133,8 @@ pub struct Storage {
     /// Tombstones: for each dropped partition, the position of its last journal entry. A tombstone is kept as long as
     /// the journal may hold entries of the dropped log.
     tombs: BTreeMap<PartitionId, Lsn>,
-    /// Dropped logs whose [`Note::Dropped`] the journal has not accepted yet.
+    /// Deleted logs whose deletion is not yet recorded in the journal. Each log waits for the journal to accept its
+    /// [`Note::Dropped`] entry.
     undropped: VecDeque<Slot>,
     /// Number of logs with work in progress on their files.
     works: usize,
@@ -133,12 +145,12 @@ pub struct Storage {
     checkpoints: Checkpoints,
     compactions: Compactions,
     adoptions: Adoptions,
-    /// Queue of segments to delete that are hard links to journal files. Each file is returned to the journal for
-    /// reuse, or removed. Only the head of the queue has a disk operation in flight.
+    /// Deleted segments whose files are queued for reuse by the journal, or else for removal. Only segments that began
+    /// as journal files qualify. The queue is processed one file at a time.
     returns: VecDeque<(Slot, SegmentName)>,
     views: Views,
-    /// Follow-up disk reads that `views` has requested. `views` serves reads from segments that are hard links to
-    /// journal files. One such read may take several disk reads.
+    /// Follow-up disk reads that are ready to be issued. One read of a segment can take several disk reads if the
+    /// segment is a hard-linked journal file.
     view_reads: VecDeque<DiskOp>,
     /// For each log, the time at which its first segment expires, in ms since the epoch.
     expiries: BTreeSet<(i64, Slot)>,
@@ -164,7 +176,7 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stop {
     No,
-    /// The storage is appending the `Note::Dropped` entries for which the journal had no room earlier.
+    /// The first step of a shutdown: appending any log deletions that the journal had no room for earlier.
     Dropping,
     /// The journal is being flushed.
     Flushing,
@@ -172,12 +184,14 @@ enum Stop {
     Settling,
 }
 
-/// The pending removals of a partition's folder. A partition may be dropped repeatedly, and each drop needs one
-/// removal.
+/// The deleted logs of one partition whose files still have to be removed.
+///
+/// There can be several, because a partition can be recreated and deleted again before the first removal finishes. The
+/// logs share one folder path, so they are processed in order.
 #[derive(Default, Debug)]
 struct Removing {
-    /// Dropped logs of the partition, oldest first. Their folders are removed in this order. `None` stands for a folder
-    /// left over from an earlier run.
+    /// The deleted logs in removal order, oldest first. A partition that was recreated and deleted again has several.
+    /// `None` stands for a folder left over from an earlier run.
     logs: VecDeque<Option<Slot>>,
     /// The partition's new log, if the partition was recreated. The new log writes no files until the old folders are
     /// removed.
@@ -187,7 +201,7 @@ struct Removing {
 /// The purpose of a disk operation in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum UnderWay {
-    /// Writes batches to a segment, or hard-links their journal file as a segment.
+    /// Stores batches in a segment, either with a write or by hard-linking a full journal file as the segment.
     Put(Slot),
     /// Writes entries to a segment's index file. Losing these entries makes reads slower, but not wrong.
     PutIndex(Slot),
@@ -399,8 +413,10 @@ impl Storage {
         self.evict();
     }
 
-    /// Whether an append of `len` bytes must wait for the disk to catch up. As a side effect, sets `is_pressed` if the
-    /// backlog of segment writes is too large; that flag speeds up those writes.
+    /// Whether an append of `len` bytes must wait for the disk to catch up. Any of these makes the append wait:
+    /// - Too many bytes in the journal are not flushed yet.
+    /// - Too many bytes are not yet written to segments. This case also switches segment writes to full speed.
+    /// - The journal has reached its size limit, or a required checkpoint is still pending.
     pub(crate) fn is_overloaded(&mut self, len: usize) -> bool {
         // The last of the room is left to followers, offset commits and retention.
         let reserved = self.config.journal.backlog_bytes_max.min(self.config.unmoved_bytes_max as usize) / 16;
@@ -484,8 +500,8 @@ impl Storage {
         Ok(noted.marker)
     }
 
-    /// Updates the log's in-memory state after the journal has accepted `note`. The note truncates the log, advances
-    /// its start offset, or drops it.
+    /// Applies a truncation, a new log start offset or a log deletion to the in-memory state. Call this after the
+    /// journal has accepted the change.
     fn take_note(&mut self, slot: Slot, lsn: Lsn, note: Note) {
         let log = self.log_mut(slot).expect("the caller found it");
         let partition = log.partition;
@@ -568,8 +584,10 @@ impl Storage {
             && journal.stats().unflushed_bytes <= unflushed_max
     }
 
-    /// Whether the journal needs backpressure. If so, the caller should not acknowledge [`Urgency::Lazy`] appends
-    /// until [`StorageEvent::BacklogCleared`] arrives.
+    /// Whether the caller should slow down producers because the journal's writes lag behind.
+    ///
+    /// [`Urgency::Lazy`] appends are acknowledged without waiting for a flush. While this method returns `true`, the
+    /// caller should delay their acknowledgements until [`StorageEvent::BacklogCleared`] arrives.
     pub fn over_backlog(&self) -> bool {
         self.journal.as_ref().is_some_and(|journal| journal.over_backlog())
     }
@@ -610,8 +628,8 @@ impl Storage {
         matches!(self.phase, Phase::Recovering(_))
     }
 
-    /// Sets the wall clock: at the monotonic time `now`, it reads `wall_ms` (ms since the epoch). The ages of records
-    /// are computed from this clock.
+    /// Tells the storage that the monotonic time `now` equals the wall-clock time `wall_ms`, in ms since the epoch. The
+    /// ages of records are computed from this mapping.
     pub fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
         self.now = now;
         self.config.wall_ms_at_zero = wall_ms.saturating_sub(whole_ms(now));

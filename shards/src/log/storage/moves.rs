@@ -25,14 +25,19 @@ use crate::log::{Lsn, Note, Slot};
 
 /// Number of bytes per disk read when scanning a segment to find where to truncate it.
 pub(super) const SEEK_BYTES: usize = 256 * 1024;
-/// Normally, at most this many logs have their files updated at a time. The limit is low so that the updates do not
-/// delay urgent operations on the disk or on this core. A higher limit applies during recovery and when segment writes
-/// must catch up.
+/// Maximum number of logs with a segment write, truncation or removal in progress, under normal load.
+///
+/// The limit is low so that this background work does not delay journal writes or other work on the same core. A higher
+/// limit applies during recovery and when segment writes must catch up.
 const WORKS_AT_EASE: usize = 4;
 
 impl Storage {
-    /// Moves the log to its correct place in the `waiting` or `busy` set. Both sets order logs by their oldest
-    /// unapplied journal entry. Call this when the log's oldest unapplied entry changes, and when work on the log
+    /// Reinserts the log into the right scheduling set, keyed by its oldest journal entry that the segments still lack.
+    ///
+    /// - `self.busy` holds logs with a file update in progress or suspended.
+    /// - `self.waiting` holds the other logs.
+    ///
+    /// A log whose segments are up to date is in neither set. Call this when the key changes, and when a file update
     /// begins or ends.
     pub(super) fn rekey(&mut self, slot: Slot) {
         let Some(log) = self.logs.get_mut(slot.0 as usize).and_then(|log| log.as_deref_mut()) else {
@@ -130,8 +135,9 @@ impl Storage {
         self.rekey(slot);
     }
 
-    /// Begins the next task on a log's files, such as a segment write or a truncation. Returns `true` if the task
-    /// needed no disk operation and is already complete. The caller may then begin another.
+    /// Begins the next task on a log's files, if possible. Examples are a segment write and a truncation.
+    ///
+    /// Returns `true` if the caller should call again, because the task completed without any disk operation.
     fn begin_one(&mut self, slot: Slot, noted: &dyn Noted) -> bool {
         let flushed = self.flushed;
         let Some(log) = self.log(slot) else { return false };
@@ -203,11 +209,10 @@ impl Storage {
         false
     }
 
-    /// Whether segment writes must pause to leave free disk space to the journal.
+    /// Whether segment writes must pause because the journal has failed to create its next file.
     ///
-    /// They must pause when the journal has failed to create its next file. The journal cannot free the space itself,
-    /// because it recycles old files only after it has moved on to a new file. The space must come from elsewhere, such
-    /// as a topic deletion. If segment writes used up that space, the journal would refuse appends forever.
+    /// On a full disk, any freed space must go to the journal first. Without a new file, the journal cannot recycle its
+    /// old files and would refuse appends forever.
     pub(super) fn journal_comes_first(&self) -> bool {
         self.is_running()
             && self.stop == Stop::No
@@ -252,8 +257,8 @@ impl Storage {
         false
     }
 
-    /// Begins to apply a flushed truncation or deletion ([`Note`]) to the segments of its log. Returns `true` if that
-    /// needed no disk operation.
+    /// Begins to apply a truncation or a new log start offset to the log's segments. The change must be durable in the
+    /// journal. Returns `true` if the change is already complete, because it needed no disk operation.
     fn begin_note(&mut self, slot: Slot, noticed: PendingNote) -> bool {
         let PendingNote { lsn, note } = noticed;
         if self.changes_segments(slot, note) && self.waits_for_compaction(slot) {
@@ -290,9 +295,13 @@ impl Storage {
         self.amend(slot, &removed, VecDeque::new(), then)
     }
 
-    /// Deletes the segments in `removed` and performs the file operations in `todo`. The argument `then` says how to
-    /// update the log's in-memory state once all of that has completed. Returns `true` if no file had to change, so
-    /// that the state was updated at once.
+    /// Starts a set of changes to the log's files.
+    ///
+    /// - `removed`: the segments to delete.
+    /// - `todo`: further file operations to perform.
+    /// - `then`: the update to the log's in-memory state, which is applied after all file operations have completed.
+    ///
+    /// Returns `true` if there was no file operation to perform. In that case the update has already been applied.
     pub(super) fn amend(
         &mut self,
         slot: Slot,

@@ -1,7 +1,7 @@
 //! Reads batches: immediately from memory, or asynchronously from segments.
 //!
-//! Only offsets below the oldest batch in memory are read from segments. A truncation takes effect in memory at once,
-//! so truncated batches are never returned, even while their bytes are still in a file.
+//! Segments serve only the offsets before the batches in memory, and never offsets past the log end. A truncation
+//! lowers this bound at once, so reads never return truncated batches that are still in a file.
 
 use super::log::Log;
 use super::work::{Amend, Then, Work};
@@ -30,8 +30,7 @@ struct Pending {
 
 #[derive(Clone, Copy, Debug)]
 enum What {
-    /// The caller asked for batches. The second field is the offset at which reading from segments stops. That offset
-    /// is the lower of the request's `below` and the first offset that was in memory when the read began.
+    /// A read of batches, with the end offset of the part that comes from segments rather than from memory.
     Read(ReadRequest, Offset),
     Find(Find),
 }
@@ -40,16 +39,19 @@ enum What {
 #[derive(Clone, Copy, Debug)]
 struct Find {
     timestamp_ms: i64,
-    /// Batches that end at or before this offset are known not to match.
+    /// The offset at which the search continues. The batches before this offset have been searched without finding the
+    /// timestamp.
     from: Offset,
     below: Offset,
-    /// Segments are searched only below this offset. It is the lower of `below` and the first offset that was in memory
-    /// when the search began.
+    /// End offset of the timestamp search that is running on disk. If that search finds nothing, the next step starts
+    /// here.
     searched: Offset,
 }
 
-/// Returns the segments that reads may use. While batches are being removed from the start or end of the log's files,
-/// returns the segments as they will be afterwards. Reads thus never see removed batches.
+/// Returns the segments that reads may use.
+///
+/// If a truncation or a new log start is being applied to the files, the result already reflects that change. Reads
+/// thus never see batches that are being removed.
 fn readable(log: &Log) -> &[SegmentMeta] {
     match log.work.as_deref() {
         Some(Work::Amend(Amend { then: Then::Noted { segments, .. }, .. })) => segments,
@@ -96,8 +98,11 @@ impl Storage {
         Found::Later
     }
 
-    /// Finds the first batch with a record at `timestamp_ms` or later, among those that end at or before
-    /// `below`. If the disk is needed, the result follows as a [`StorageEvent::FoundBatch`] with this `ticket`.
+    /// Finds the first batch with a record at `timestamp_ms` or later. The offset `below` is the exclusive end of the
+    /// search; only whole batches count.
+    ///
+    /// A search that must read segments delivers its result later, as a [`StorageEvent::FoundBatch`] with this
+    /// `ticket`.
     pub fn find_timestamp(
         &mut self,
         now: Instant,
@@ -154,8 +159,9 @@ impl Storage {
         }
     }
 
-    /// Returns the largest timestamp of the batches that end at or before `below`, without reading from the disk. The
-    /// result may be too high, because a segment that extends past `below` counts as a whole.
+    /// Returns the largest timestamp before the given offset, without reading from the disk.
+    ///
+    /// The result may be too high. If the offset lies inside a segment, that whole segment's largest timestamp is used.
     pub fn largest_timestamp(&self, slot: Slot, below: Offset) -> Option<i64> {
         let log = self.live(slot)?;
         let tail_base = log.tail_base();

@@ -6,8 +6,8 @@
 //!
 //! Two segments on disk may overlap:
 //!
-//! - If neither is compacted, the earlier segment is read only up to the base offset of the later one. The rest of the
-//!   earlier segment was never covered by a checkpoint and can be ignored.
+//! - If neither is compacted, the later segment is used. The earlier segment is read only up to the later one's base
+//!   offset. Its remainder can be ignored, because no checkpoint ever covered that part.
 //! - Otherwise, the segment with the higher compaction generation is used.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,7 +29,7 @@ use crate::log::segment::scan::{Check, Order, Scanned, Scanner};
 use crate::log::{FatalReason, Lsn};
 use crate::transaction::ledger::Entry;
 
-/// A gap in a log. The records from offset `end` up to `next`, exclusive, are missing.
+/// A gap in a log. The records before the gap stop at offset `end`, exclusive, and the log resumes at offset `next`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hole {
     pub end: Offset,
@@ -57,8 +57,8 @@ struct Rebuilding {
     /// Segments that are still to be read, with their sizes. They are ordered by base offset. For equal offsets, the
     /// highest compaction generation comes first.
     files: VecDeque<(SegmentName, u64)>,
-    /// Names of the marker files that record where a truncated segment ends. A segment needs a marker only if it is a
-    /// hard link to a journal file, because such a segment cannot be physically truncated.
+    /// Names of the marker files that record the new end offset of a truncated segment. Markers exist only for segments
+    /// that reuse a journal file, because such a file may be shared and is never shortened.
     end_marks: Vec<SegmentName>,
     segment: Option<Segment>,
     holes: Vec<Hole>,
@@ -71,8 +71,9 @@ struct Segment {
     file_bytes: u64,
     meta: SegmentMeta,
     order: Order,
-    /// Upper bound on this segment's end offset. It comes from a marker file (see `end_marks`) or, if this segment is
-    /// uncompacted, from the base offset of the next uncompacted segment. The lower offset applies.
+    /// The offset at which the scan of this segment must stop, if any. This is the lower of:
+    /// - the offset to which the segment was truncated, if a separate marker file records that offset;
+    /// - for an uncompacted segment, the base offset of the next uncompacted segment.
     limit: Option<Offset>,
     need: usize,
 }
@@ -249,7 +250,10 @@ impl Rebuilding {
 }
 
 impl Storage {
-    /// Issues the next disk operation of the rebuild, unless one is in flight or events must be drained first.
+    /// Issues the next disk operation of the rebuild.
+    ///
+    /// Does nothing while an operation is in flight. Also does nothing until the caller has taken all queued
+    /// `StorageEvent`s, such as the event that reports a restored log.
     pub(super) fn step_rebuild(&mut self) {
         while self.events.is_empty() && self.rebuild().is_some_and(|r| r.is_listed && !r.is_waiting) {
             self.step_one();

@@ -1,16 +1,13 @@
 //! Recovers the logs at startup, from the checkpoint and the journal entries after it.
 //!
-//! First, each log is restored to the state that the checkpoint records. No segment is read for this. Then the journal
-//! is replayed. Each log applies the entries that its segments do not hold yet. These entries must continue the log
-//! without an offset gap.
+//! First, each log is restored to the state that the checkpoint records, without reading any segment. Then the journal
+//! entries that the segments lack are replayed.
 //!
-//! If the checkpoint is missing or damaged, logs are rebuilt from their segments (`rebuild.rs`). Segments and journal
-//! may then hold the same offsets. The journal's copy is preferred: the journal has no gaps, whereas segments may have
-//! lost unsynced data. For example, if a log's segments end at offset 100 and its first batch in the journal starts at
-//! 80, the log is truncated to 80 and the journal supplies the rest.
+//! If the checkpoint is missing or damaged, logs are rebuilt from their segments (`rebuild.rs`). Where segments and
+//! journal overlap, the journal wins, because segments may have lost unsynced data. For example, if the segments end at
+//! offset 100 and the journal starts at 80, the log is truncated to 80 and replayed from there.
 //!
-//! An offset gap counts as damage only if it remains after the whole replay. A later journal entry may still remove the
-//! gap by truncating the log, advancing its start or dropping it.
+//! An offset gap in a log is damage, unless a later journal entry truncates or deletes the missing range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::vec;
@@ -36,13 +33,14 @@ const LOGS_PER_TURN: usize = 256;
 pub(super) struct Recovery {
     stage: Stage,
     start: Start,
-    /// For each log, the position of the last journal entry that is already reflected in the restored replication state
-    /// (leader epochs, producers and high watermark).
+    /// For each log, the position of the last journal entry that the checkpoint's replication state includes. That
+    /// state consists of leader epochs, producers and the high watermark.
     noted: Vec<Lsn>,
-    /// Rebuilt logs for which at least one batch has been replayed from the journal.
+    /// Logs that have had at least one batch replayed. Used only without a checkpoint, where the first replayed batch
+    /// truncates any segment data that it overlaps.
     met: BTreeSet<Slot>,
-    /// Partitions that the checkpoint lists as dropped. A partition leaves this set when the replay finds its
-    /// [`Note::Dropped`] in the journal.
+    /// Partitions that the checkpoint marks as deleted, but whose [`Note::Dropped`] entry the replay has not found. If
+    /// the replay ends without finding the entry, recovery appends a new one.
     told: BTreeSet<PartitionId>,
     /// Gaps in the logs, in ascending order for each log.
     holes: BTreeMap<Slot, Vec<Hole>>,
@@ -64,8 +62,8 @@ impl Recovery {
         self.holes.entry(slot).or_default().push(hole);
     }
 
-    /// Updates the known gaps of a log after a truncation or deletion ([`Note`]) was replayed. A gap in the removed
-    /// range is forgotten.
+    /// Forgets a log's offset gaps if a replayed truncation or log deletion removes those offsets anyway. Gaps that
+    /// remain after the replay are treated as damage.
     fn mend(&mut self, slot: Slot, note: Note) {
         let Some(holes) = self.holes.get_mut(&slot) else { return };
         match note {
@@ -180,8 +178,9 @@ impl Storage {
         }
     }
 
-    /// Marks the recovery as a rebuild. A shard without a checkpoint counts as new until this is called. Call it on
-    /// finding evidence of earlier data: a segment, or a log whose first batch in the journal starts above offset 0.
+    /// Marks this recovery as a rebuild without a checkpoint, rather than the first start of a new shard.
+    ///
+    /// Call this on finding earlier data: a segment, or a log whose first batch in the journal starts above offset 0.
     pub(super) fn is_rebuilt(&mut self) {
         self.recovery().expect("rebuilding is recovering").start = Start::Rebuilt;
     }
@@ -228,8 +227,12 @@ impl Storage {
         self.events.push_back(StorageEvent::Restored { slot, state: Box::new(state) });
     }
 
-    /// Returns the log that a journal entry applies to, and creates the log if necessary. Returns `None` if the
-    /// segments already include the entry, or if the entry was written before the partition was dropped.
+    /// Returns the partition's log, to which the journal entry at position `lsn` must be applied. Creates the log if
+    /// necessary.
+    ///
+    /// Returns `None` if the entry must be skipped, for one of two reasons:
+    /// - The log's segments already include the entry.
+    /// - The entry belongs to an earlier log of the partition, which has since been deleted.
     fn replayed_log(&mut self, partition: PartitionId, lsn: Lsn) -> Option<Slot> {
         if let Some(slot) = self.slot(partition) {
             let log = self.log(slot).expect("a log that is found by its partition is there");
@@ -290,11 +293,11 @@ impl Storage {
         }
     }
 
-    /// Resolves an overlap between the journal and a log that was rebuilt from its segments. The log is truncated to
-    /// the base offset of its first batch in the journal.
+    /// Handles a log's first replayed batch in a recovery without a checkpoint. For any other batch, does nothing and
+    /// returns `false`.
     ///
-    /// Call this for every replayed batch, with the batch's base offset in `base`. Returns `true` for the first batch
-    /// of a rebuilt log. For any other batch, does nothing and returns `false`.
+    /// If the segments overlap the batch, the log is truncated to the batch's base offset, `base`. The journal's copy
+    /// is preferred, because segments may have lost unsynced data.
     fn meet(&mut self, slot: Slot, base: Offset, lsn: Lsn) -> bool {
         let recovery = self.recovery().expect("entries are replayed in recovery");
         // Without a checkpoint and without segments, the shard counts as new until the journal shows that it is not.
@@ -345,10 +348,10 @@ impl Storage {
         self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted });
     }
 
-    /// Records in `self.flushed` how much of the replayed journal is known to be durable.
+    /// Advances `self.flushed` over the replayed entries that are known to be durable.
     ///
-    /// An entry must be durable before it is written to a segment. Otherwise a power loss could leave a batch in a
-    /// segment but not in the journal, and a later rebuild from the segments would wrongly treat the batch as durable.
+    /// Only those entries may be written to segments. Otherwise, after a power loss, a segment could hold records that
+    /// the journal has lost.
     fn note_durable(&mut self) {
         let durable = self.journal.as_ref().map_or(0, |journal| journal.replayed_durably());
         self.flushed = self.flushed.max(durable);
@@ -402,18 +405,17 @@ impl Storage {
         self.events.push_back(StorageEvent::Recovered(Box::new(report)));
     }
 
-    /// Whether a dropped partition may have a folder left over from an earlier run. Returns `false` only if the
-    /// partition's log has been created again, or the folder is already being removed.
+    /// Whether a deleted partition's folder, if any, is orphaned. A folder is not orphaned if a new log uses it or its
+    /// removal is already pending.
     fn is_ghost(&self, partition: &PartitionId) -> bool {
         self.slot(*partition).is_none() && !self.removing.contains_key(partition)
     }
 
-    /// Queues a [`Note::Dropped`] for a partition that was deleted before the restart. The original note may never have
-    /// been written, because the journal may have been full at the time of the deletion. The new note is written before
-    /// any other append. Once it is durable, the partition's folder is removed.
+    /// Queues a [`Note::Dropped`] entry for a deletion that the checkpoint records but the replay did not find. This
+    /// can happen if the journal was full when the partition was deleted.
     ///
-    /// Without the note, a rebuild after losing the checkpoint would bring the deleted log back. If the partition had
-    /// been recreated, the rebuild would also append the new log's entries to the deleted log.
+    /// The entry precedes all other appends, and the folder is removed once the entry is durable. Without the entry,
+    /// losing the checkpoint would revive the deleted log and mix it with a recreated partition.
     fn drop_again(&mut self, partition: PartitionId) {
         let gone = self.tombs.get(&partition).copied().unwrap_or(Lsn::ZERO);
         let slot = self.add(Log::new(partition, gone));
@@ -444,9 +446,9 @@ impl Storage {
         self.flushed = self.flushed.max(sealed);
     }
 
-    /// Returns each log that has an offset gap, with the offset to truncate it to, and reports an error for each. If
-    /// the configuration forbids losing records, the first gap stops the shard with a fatal error and the result is
-    /// `None`.
+    /// Decides what to do about the offset gaps that remain after the replay, according to the configuration:
+    /// - If losing records is allowed, returns each damaged log with the offset to truncate it to.
+    /// - Otherwise, a gap stops the shard with a fatal error, and the result is `None`.
     fn judge(&mut self, holes: &BTreeMap<Slot, Vec<Hole>>) -> Option<Vec<(Slot, Offset)>> {
         let mut damaged = Vec::new();
         for (&slot, holes) in holes {
@@ -473,8 +475,10 @@ impl Storage {
     }
 }
 
-/// Whether `state` is the checkpoint's record of a dropped partition. Recovery skips that partition's journal entries
-/// up to `state.moved`.
+/// Whether `state`, read from a checkpoint, is a deletion marker rather than the state of an existing log.
+///
+/// In a marker, `state.moved` is the position of the deleted log's last journal entry. Recovery skips the partition's
+/// entries up to that position.
 fn is_tomb(state: &LogState) -> bool {
     state.segments.is_empty()
         && state.end == Offset::ZERO

@@ -41,9 +41,11 @@ impl Clocks {
     }
 }
 
-/// Returns the time from which the age of `log.segments[at]` is counted, in ms since the Unix epoch. Normally this is
-/// the segment's largest record timestamp. If that is missing or implausible, an upper bound on the time of the
-/// segment's last write is used instead.
+/// Returns the timestamp by which retention judges the age of `log.segments[at]`, in ms since the Unix epoch.
+///
+/// Normally this is the segment's largest record timestamp. If that timestamp is missing or implausible, the result is:
+/// - for the last segment, the time of the log's latest segment write;
+/// - for any other segment, the time at which the next segment was begun.
 fn newest_ms(log: &Log, at: usize, clocks: Clocks) -> i64 {
     let timestamp_ms = log.segments[at].max_timestamp_ms;
     match log.segments.get(at + 1) {
@@ -53,8 +55,8 @@ fn newest_ms(log: &Log, at: usize, clocks: Clocks) -> i64 {
     }
 }
 
-/// Applies the log's retention time and size limits, and returns the resulting log start offset. `below` is the high
-/// watermark. Segments that extend past it are kept.
+/// Computes the log start offset that the retention time and size limits call for. The last argument is the high
+/// watermark; segments that extend past it are kept.
 fn new_start(log: &Log, clocks: Clocks, below: Offset) -> Offset {
     let config = &log.config;
     let is_old = |at| {
@@ -109,8 +111,8 @@ impl Storage {
         Clocks { now: self.now, wall_ms: self.wall_ms() }
     }
 
-    /// Returns the metadata of the log's first `count` segments. A missing or implausible `max_timestamp_ms` is
-    /// replaced with an upper bound on the time of the segment's last write.
+    /// Returns the metadata of the log's first `count` segments, for computing their age. If `max_timestamp_ms` is
+    /// missing or far in the future, the segment's estimated last write time replaces it.
     pub(super) fn aged(&self, log: &Log, count: usize) -> Vec<SegmentMeta> {
         let clocks = self.clocks();
         let aged = |at| SegmentMeta { max_timestamp_ms: newest_ms(log, at, clocks), ..log.segments[at] };
@@ -181,8 +183,8 @@ impl Storage {
         true
     }
 
-    /// Schedules a write of the log's batches to a segment. The write is due once the newest batch is durable in the
-    /// journal.
+    /// Schedules a write of the log's in-memory batches to a segment. The write waits until those batches are durable
+    /// in the journal.
     fn ripen(&mut self, slot: Slot) {
         let Some(log) = self.log_mut(slot) else { return };
         if let Some(last) = log.tail.back() {

@@ -1,19 +1,16 @@
-//! Hands the files of deleted segments back to the journal for reuse. This applies only to segments that were created
-//! as hard links to journal files. Reusing a file saves time, because overwriting is faster than writing to newly
-//! allocated blocks.
+//! Recycles the files of deleted segments as journal files, because overwriting is faster than allocating new blocks.
 //!
-//! The file is simply removed in these cases:
+//! Only a segment that began as a hard link to a journal file qualifies. Its file is unlinked instead if:
 //!
-//! - Its header shows that a different journal created it.
+//! - The file's header does not identify this shard's journal.
 //! - The journal needs no spare file.
-//! - It has another hard link, because several segments share it. These segments are deleted one at a time. When the
-//!   last one is deleted, the link count is 1 and the file can be recycled.
+//! - Another segment still links to the file. Deletions run one at a time, so the last segment can recycle the file.
 
 use super::{Storage, UnderWay};
 use crate::log::Slot;
 use crate::log::disk::{DiskEvent, DiskOp, FileName, FileNo, SECTOR, SegmentName};
 
-/// The file of a deleted segment is given back to the journal in steps. This is the current step.
+/// The current step in recycling a deleted segment's file as a journal file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReturnStep {
     ReadHeader,

@@ -22,8 +22,10 @@ impl Storage {
         op
     }
 
-    /// Returns the next operation to submit to the disk. Some segments are hard links to journal files. `self.views`
-    /// translates a read of such a segment into reads of the journal file.
+    /// Returns the next operation to submit to the disk.
+    ///
+    /// Some segments are hard links to journal files, and so have the journal's format. A read of such a segment is
+    /// translated into reads of the underlying journal file.
     fn poll_real_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
         while let Some(op) = self.poll_any_op(now, noted) {
             if matches!(&op, DiskOp::Read { op, .. } if matches!(self.under_way.get(op), Some(UnderWay::Return(_))))

@@ -357,8 +357,9 @@ impl Storage {
         }
     }
 
-    /// Whether a pending truncation or deletion ([`Note`]) removes the records just before `end`. If so, those records
-    /// may be missing from the files already, because the node may have applied the same change before it restarted.
+    /// Whether a pending journal entry will remove the records just before offset `end`.
+    ///
+    /// If so, their absence from the files is not corruption: the entry may have removed them before the restart.
     pub(super) fn is_cut_again(&self, slot: Slot, end: Offset) -> bool {
         let takes_away = |noticed: &PendingNote| match noticed.note {
             Note::Truncated { end: cut } => cut < end,
@@ -381,14 +382,15 @@ impl Storage {
         self.rekey(slot);
     }
 
-    /// Resumes the work on all logs that `park` suspended.
+    /// Resumes file operations for every parked log.
     pub(super) fn unpark(&mut self) {
         for slot in std::mem::take(&mut self.parked) {
             self.resume_work(slot);
         }
     }
 
-    /// Resumes the work on a log that was suspended.
+    /// Lifts the suspension of a log's file updates (segment writes, truncations and removals), and queues the log for
+    /// its next update. Does nothing if the log is not suspended.
     pub(super) fn resume_work(&mut self, slot: Slot) {
         let Some(log) = self.log_mut(slot) else { return };
         if matches!(log.work.as_deref(), Some(Work::Wait)) {
@@ -412,7 +414,11 @@ impl Storage {
         self.seek_on(slot);
     }
 
-    /// Truncates the segment at the file position `position`, and removes all later segments.
+    /// Truncates a segment after the scan has found where to cut, and removes all later segments.
+    ///
+    /// - `segment`: the segment's metadata before the cut.
+    /// - `position`: the segment's size after the cut, in bytes.
+    /// - `segment_end`: the segment's end offset after the cut.
     fn cut_segment(&mut self, slot: Slot, position: u64, segment: SegmentMeta, segment_end: Offset) {
         let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
         let Seek { lsn, end, at, mut index, .. } = *seek;
@@ -440,11 +446,10 @@ impl Storage {
         self.amend(slot, &removed, todo, then);
     }
 
-    /// Replays a truncation whose target offset lies beyond the end of the segment file.
+    /// Replays a truncation to an offset that the segment file no longer reaches.
     ///
-    /// For example, the journal holds truncations ([`Note`]) to offset 100 and then to 50, and both were applied before
-    /// the restart. When the first is replayed, the file already ends at 50. The segment then accepts no writes until
-    /// the second is replayed too.
+    /// For example, the log was truncated to 100 and then to 50 before a restart. Replaying the truncation to 100 only
+    /// updates the segment's metadata and closes it to appends. Replaying the truncation to 50 then fixes the file.
     fn cut_loosely(&mut self, slot: Slot, position: u64) {
         let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
         let Seek { lsn, end, at, .. } = *seek;
@@ -493,8 +498,7 @@ impl Storage {
         self.reconsider(slot);
     }
 
-    /// Updates the log's in-memory state as `then` describes. Call this once the changes to the log's files are
-    /// complete.
+    /// Updates the log's in-memory state after a set of file operations has completed. `then` describes the update.
     pub(super) fn amended(&mut self, slot: Slot, then: Then) {
         let is_clean = self.is_clean_start;
         if let Then::Noted { segments, .. } = &then {
@@ -560,8 +564,9 @@ impl Storage {
         }
     }
 
-    /// Tells the reader to discard its cached data for segments that were removed or truncated. The reader may have
-    /// cached that data while the files were changing.
+    /// Invalidates the reader's cache for removed or truncated segments. `segments` is the log's new segment list.
+    ///
+    /// The reader may have cached data of these segments again while their files were changing.
     fn tell_reader(&mut self, slot: Slot, segments: &[SegmentMeta]) {
         let log = self.logs[slot.0 as usize].as_deref().expect("the caller found it");
         for old in &log.segments {
@@ -585,8 +590,10 @@ impl Storage {
         self.ask(UnderWay::SyncGone(slot), |op| DiskOp::SyncFolder { op, partition });
     }
 
-    /// Removes a deleted log from memory, even if its folder could not be removed. A leftover folder can bring the log
-    /// back after a restart, if there is no usable checkpoint and the logs are rebuilt from their segments.
+    /// Completes the deletion of a log by freeing its in-memory state.
+    ///
+    /// This happens even if the log's folder could not be removed, which carries a risk. If the checkpoint is later
+    /// lost, recovery may restore the deleted log from that folder.
     fn on_gone(&mut self, slot: Slot) {
         let _ = self.take_work(slot);
         if let Some(key) = self.log_mut(slot).and_then(|log| log.key.take()) {
@@ -600,9 +607,10 @@ impl Storage {
         self.folder_removed(log.partition);
     }
 
-    /// Resumes the next log that was waiting for the partition's folder to be removed. A partition that was deleted and
-    /// recreated repeatedly can have several old logs. These are removed one at a time, and then the partition's
-    /// current log is resumed.
+    /// Handles the completed removal of a deleted log's folder.
+    ///
+    /// A recreated partition uses the same folder, so its logs take turns. This call resumes the next deleted log, or
+    /// the live log if no deleted log remains.
     pub(super) fn folder_removed(&mut self, partition: PartitionId) {
         let Some(removing) = self.removing.get_mut(&partition) else { return };
         removing.logs.pop_front();

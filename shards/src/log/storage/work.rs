@@ -1,7 +1,7 @@
 //! The work in progress on one log's files. This module does no I/O.
 //!
-//! A log has at most one piece of work in progress, which keeps its file changes in the order of its journal entries.
-//! The log's in-memory state is updated only after the whole piece has succeeded. Work that fails because the disk is
+//! A log has at most one task in progress. This rule ensures that the files change in the order of the journal entries.
+//! The log's in-memory state is updated only after the whole task has succeeded. A task that fails because the disk is
 //! full can therefore simply be retried.
 
 use std::collections::VecDeque;
@@ -20,8 +20,8 @@ const AMENDS_MAX: usize = 16;
 /// A piece of work on the files of one log, and its progress.
 #[derive(Debug)]
 pub(super) enum Work {
-    /// Batches are being written to the active segment or to a new one, or their journal file is being
-    /// hard-linked as a segment.
+    /// Batches are being moved from the journal into a segment. Usually the batches are copied. For a high-volume log,
+    /// a full journal file may be hard-linked as a new segment instead.
     Move(Move),
     /// The files in the log's folder are being listed.
     List,
@@ -29,23 +29,23 @@ pub(super) enum Work {
     LoadIndex,
     /// A segment is being scanned to find the file position at which to truncate it.
     Seek(Box<Seek>),
-    /// Files are being removed and truncated.
+    /// The log's files are being removed, truncated or synced, for example to apply a truncation or a new log start.
     Amend(Amend),
     RemoveFolder,
-    /// The log has no disk operation in flight. It waits for one of these:
+    /// The log has no disk operation in flight, and is blocked until one of these events:
     ///
-    /// - the removal of the partition's old folder
-    /// - the end of a compaction
-    /// - a journal file that it can hard-link as a segment
-    /// - the end of the journal replay
-    /// - the creation of the journal's next file, after a failed attempt
+    /// - The partition's old folder is removed.
+    /// - A compaction ends.
+    /// - A journal file becomes available to hard-link as a segment.
+    /// - The journal replay ends.
+    /// - The journal, which failed to create its next file, succeeds on a retry.
     Wait,
 }
 
 /// Batches that are being written to a segment.
 #[derive(Debug)]
 pub(super) struct Move {
-    /// Journal position of the last batch in this write.
+    /// Journal position of the last batch that is being moved into the segment.
     pub upto: Lsn,
     pub end: Offset,
     /// The segment's metadata as it will be after the write.
@@ -89,24 +89,25 @@ pub(super) struct Amend {
 pub(super) enum Amendment {
     Remove(FileName),
     Cut(FileName, u64),
-    /// Removes a segment that is a hard-linked journal file. Once no segment links to the file, the journal gets the
-    /// file back and may recycle it.
+    /// Removes a segment that began as a hard link to a journal file. The journal may reuse the file once no other
+    /// segment links to it.
     Return(SegmentName),
-    /// Creates an [`end_mark`], an empty file that records where a hard-linked journal file logically ends.
+    /// Records the truncation of a segment that cannot be shortened on disk, because it is a hard link to a journal
+    /// file. The record is an empty file whose name holds the new end offset; see [`end_mark`].
     MarkEnd(SegmentName),
     Sync(SegmentName),
     /// Syncs the partition folder that contains this segment.
     SyncFolder(SegmentName),
 }
 
-/// Parses the name of an *end mark*, or returns `None` if `file` is not one. `bytes` is the file's size.
+/// Returns the parsed name of `file` if the file is an *end mark*. `bytes` is the file's size.
 ///
-/// A segment that is a hard-linked journal file cannot be shortened on disk. If the log is truncated within such a
-/// segment, an end mark records the new end, in case the log must be rebuilt without a checkpoint. The mark is an empty
-/// index file, named after the segment's generation and new end offset.
+/// A segment that is a hard link to a journal file cannot be shortened on disk. Its truncation is recorded by an end
+/// mark: an empty index file named after the segment's generation and new end offset. A recovery without a checkpoint
+/// needs this mark. Only a loss of committed records, as in an unclean election, causes such a truncation.
 ///
-/// An end mark is needed only when committed records are lost, as in an unclean election. The mark is kept until the
-/// partition's folder is deleted, because a removed segment may reappear after a crash.
+/// A mark stays until the partition's folder is deleted. Otherwise a crash that undoes the segment's removal would
+/// bring the truncated records back.
 pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
     match file {
         FileName::Index(name) if name.is_adopted() && bytes == 0 => Some(name),
@@ -118,12 +119,13 @@ pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
 #[derive(Debug)]
 pub(super) enum Then {
     Tidied,
-    /// The compacted segments of a rebuilt log have been synced. The older files that they replace may now be removed.
+    /// The compacted segments are now synced, so the files that they replace may be removed. Only a log that was
+    /// recovered without a checkpoint needs this step.
     Secured,
-    /// The partial data of a failed write has been removed.
+    /// The partial data from a failed write is now removed, so the log no longer needs that cleanup.
     Cleared,
     IndexLoaded(GrowingIndex),
-    /// The segment files now reflect a truncation or a new log start. The fields hold the log's new state.
+    /// A truncation or a new log start is now applied to the files. The fields hold the log's new state.
     Noted {
         lsn: Lsn,
         segments: Vec<SegmentMeta>,
@@ -133,16 +135,19 @@ pub(super) enum Then {
     },
 }
 
-/// Whether batches may be appended to the last segment once a truncation or a new log start is applied.
+/// How a truncation or a new log start affects appends to the log's last segment.
 #[derive(Debug)]
 pub(super) enum Growth {
-    /// Nothing changes: if the active segment still exists, it stays active.
+    /// No segment was shortened. The active segment, if it still exists, keeps accepting appends.
     AsBefore,
-    /// The last segment was truncated, and this is its new index. Batches may be appended unless the segment was
-    /// written by compaction.
+    /// The last segment was truncated. The field is its new offset index.
+    ///
+    /// The segment accepts appends again, unless it was created by compaction or by hard-linking a journal file.
     Cut(GrowingIndex),
-    /// No batch may be appended. This happens during journal replay, if the segment file already ends before the
-    /// truncation point. A later journal entry will truncate or remove the file.
+    /// The last segment accepts no appends, because its file is too short and an append would leave a gap.
+    ///
+    /// For example, the log was truncated to 100 and then to 50 before a restart. The segment stays closed between the
+    /// replays of these two truncations.
     Closed,
 }
 

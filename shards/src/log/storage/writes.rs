@@ -28,11 +28,11 @@ pub(super) struct Puts {
     pub indexes: Vec<Put>,
 }
 
-/// The state that decides which batches may be written, and when a new segment begins.
+/// The inputs that decide which batches may be written to a segment, and whether the segment is old enough to roll.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// The sequence number of a durable journal chunk. Only batches up to and including this chunk may be written to
-    /// the segment.
+    /// The sequence number of the last journal chunk whose batches may be written to the segment. That chunk is
+    /// durable, but later chunks may be durable too.
     pub flushed: u64,
     /// The current time on the wall clock, in ms since the epoch.
     pub wall_ms: i64,
@@ -57,9 +57,9 @@ impl Gather {
         }
     }
 
-    /// Whether another frame fits within the write's limit on parts (iovecs). One part is reserved for the bytes that
-    /// remain in `buffer` at the end.
+    /// Whether another batch can be added without exceeding the maximum number of iovecs in one write.
     fn has_room(&self) -> bool {
+        // A large batch adds two parts, and `finish` may add one more.
         self.parts.len() + 3 <= PUT_PARTS_MAX
     }
 

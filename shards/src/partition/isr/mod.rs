@@ -61,7 +61,7 @@ use crate::time::Instant;
 /// The delay between a refused ISR proposal and the next one.
 const REFUSED_WAIT: Duration = Duration::from_millis(200);
 
-/// The ends of one replica's log, in memory and on disk. `flushed <= log` always holds.
+/// A replica's two log end offsets: one in memory and one on disk. `flushed <= log` always holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Ends {
     /// The offset after the last record in the replica's memory.
@@ -100,7 +100,7 @@ pub struct EntryThreshold {
     pub epoch_start: Offset,
     /// The leader's log end offset, from which lag is measured.
     pub log_end: Offset,
-    /// Selects whether a replica's flushed end or its log end is compared with the threshold.
+    /// Selects which offset of a replica must reach the high watermark: its flushed end or its log end.
     pub durability: Durability,
 }
 
@@ -122,9 +122,10 @@ struct Replica {
     in_sync: bool,
     /// Whether the proposed ISR contains this replica. This equals `in_sync` while no proposal is pending.
     proposed: bool,
-    /// The end offsets that the replica has acknowledged. An acknowledgement counts only if it was made:
-    /// - in this leader epoch, because records from older epochs may still be truncated
-    /// - under the broker epoch `registration`, because the node may have lost records in a restart
+    /// How far the replica has appended and flushed, according to its acknowledgements.
+    ///
+    /// Acknowledgements from older leader epochs do not count, because those records may still be truncated. Nor do
+    /// those from older broker epochs, because a restart may lose records.
     ends: Ends,
     log_start: Offset,
     registration: Option<RegistrationEpoch>,
@@ -226,7 +227,7 @@ impl InSync {
         self.replicas.iter().any(|r| r.node != self.this)
     }
 
-    /// Whether the broker epoch `registration` is outdated, because `node` has already subscribed under a newer one.
+    /// Whether the leader already knows a newer broker epoch for `node` than the given one.
     pub fn is_stale(&self, node: NodeId, registration: RegistrationEpoch) -> bool {
         self.replicas.iter().any(|r| r.node == node && r.registration > Some(registration))
     }
@@ -235,9 +236,10 @@ impl InSync {
         self.replicas.iter_mut().find(|r| r.node == node)
     }
 
-    /// Updates the leader's own progress. If the log has grown, followers that were at the previous log end are marked
-    /// as caught up at `now`. An idle follower sends no acknowledgements, so without this step it would seem to have
-    /// lagged for the whole idle period.
+    /// Updates the leader's own end offsets.
+    ///
+    /// Followers that had the whole log until this append count as caught up at `now`. Idle followers send no
+    /// acknowledgements, so the first append after a pause would otherwise make them look far behind.
     pub fn on_local(&mut self, now: Instant, ends: Ends) {
         assert!(ends.flushed <= ends.log, "a replica cannot have flushed what it does not have");
         let this = self.this;
@@ -263,8 +265,8 @@ impl InSync {
         }
     }
 
-    /// Applies the progress that a follower has acknowledged (rule R5). Its tracked end offsets never decrease within a
-    /// subscription.
+    /// Records a follower's acknowledged offsets, and when it was last caught up (rule R5 in `shards/README.md`). An
+    /// acknowledgement never lowers the recorded offsets.
     pub fn on_progress(
         &mut self,
         now: Instant,
@@ -308,7 +310,7 @@ impl InSync {
         self.replicas.iter().filter(|r| r.in_sync).count()
     }
 
-    /// Whether the committed ISR is empty, so that nothing can be committed.
+    /// Whether the ISR is empty, ignoring any pending proposal. With an empty ISR, no record can be committed.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -323,13 +325,16 @@ impl InSync {
         usize::try_from(configured).unwrap_or(usize::MAX).min(self.replicas.len()).max(1)
     }
 
-    /// Whether the committed ISR is large enough to accept records and to commit them (rules R11, R12).
+    /// Whether the ISR has its minimum size, ignoring any pending proposal. Below that size, `acks=all` appends are
+    /// refused and the high watermark stands still (rules R11 and R12 in `shards/README.md`).
     pub fn has_quorum(&self, configured: u32) -> bool {
         self.len() >= self.quorum(configured)
     }
 
-    /// Whether the ISR is large enough for the leader to report success to a waiting `acks=all` producer (rule R13).
-    /// Replicas that are proposed for the ISR count too, because they already hold all committed records.
+    /// Whether the *maximal ISR* meets `min.insync.replicas`. The maximal ISR is the committed ISR plus its proposed
+    /// new members, which must also hold every committed record.
+    ///
+    /// A waiting `acks=all` append succeeds only if this is true (rule R13 in `shards/README.md`).
     pub fn has_maximal_quorum(&self, configured: u32) -> bool {
         self.replicas.iter().filter(|r| r.counts()).count() >= self.quorum(configured)
     }
@@ -348,14 +353,16 @@ impl InSync {
         (is_known && replica.log_start <= offset && offset <= replica.ends.log).then_some(replica.ends.log)
     }
 
-    /// Whether the logs of all followers in the committed or the proposed ISR begin at `start` or later.
+    /// Whether every in-sync follower has a log start offset of at least `start`. The check includes followers that are
+    /// proposed as new ISR members.
     pub fn all_start_at(&self, start: Offset) -> bool {
         self.replicas.iter().all(|r| r.node == self.this || !r.counts() || r.log_start >= start)
     }
 
-    /// If the ISR should change, returns the new ISR and records it as the pending proposal. A replica is added once it
-    /// has reached the threshold offsets in `bar` (rule R7). Lagging followers are removed, but only if `lag_max` is
-    /// given.
+    /// If the ISR should change, returns the new ISR and records it as the pending proposal.
+    /// - An eligible follower is added once it reaches the high watermark and the start of the leader epoch (rule R7 in
+    ///   `shards/README.md`). The parameter `bar` supplies both offsets.
+    /// - A lagging follower is removed, but only if `lag_max` is given.
     pub fn propose_isr(
         &mut self,
         now: Instant,
@@ -395,7 +402,7 @@ impl InSync {
         Some(isr)
     }
 
-    /// Alias of [`Self::propose_isr`], under its previously released name.
+    /// The old name of [`Self::propose_isr`], kept for compatibility.
     #[doc(hidden)]
     pub fn wish(
         &mut self,
@@ -408,8 +415,8 @@ impl InSync {
         self.propose_isr(now, partition_epoch, lag_max, bar, standing)
     }
 
-    /// Drops the pending ISR proposal after the controller has definitely refused it. Does nothing if the proposal was
-    /// not based on `partition_epoch`. The committed ISR remains valid (rule R10).
+    /// Handles the controller's definite refusal of an ISR proposal (rule R10 in `shards/README.md`). The pending
+    /// proposal is dropped if its epoch equals the `partition_epoch` argument. The committed ISR is unchanged.
     pub fn on_refused(&mut self, now: Instant, partition_epoch: PartitionEpoch) {
         if self.isr_proposal == Some(partition_epoch) {
             self.isr_proposal = None;

@@ -19,7 +19,7 @@ fn in_sync(isr: &[NodeId]) -> InSync {
     InSync::new(A, at(0), &[A, B, C], isr)
 }
 
-/// Acknowledges the end offsets `log` and `flushed` on behalf of `node`. Subscribes the node first if necessary.
+/// Simulates an acknowledgement from follower `node`. On first use, it also starts the node's replication.
 fn reach(isr: &mut InSync, now: Instant, node: NodeId, log: u64, flushed: u64) {
     if isr.ends(node) == Some(Ends::default()) {
         isr.on_subscribed(node, LIFE, Offset(0));

@@ -30,7 +30,7 @@ const IO_MEMORY_BYTES: usize = 64 << 10;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// A shard for the embedding program to run on one of its executors. It can be sent to the executor's thread.
+/// A shard that has not started yet. The embedding program sends it to a glommio executor's thread and runs it there.
 #[must_use = "the node starts only when all of its shards run"]
 pub struct HostedShard {
     shard: ShardId,

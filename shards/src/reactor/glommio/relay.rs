@@ -56,7 +56,8 @@ impl Relay {
         Ok(relay)
     }
 
-    /// Awaits `future`. The wait may be cancelled at any time.
+    /// Awaits a future that another thread may wake. Unlike a plain `.await`, this never exposes the glommio task's
+    /// waker to that thread. It is safe to cancel the wait at any time.
     pub async fn wait<F: Future>(&mut self, future: F) -> F::Output {
         let mut future = pin!(future);
         poll_fn(|cx| {

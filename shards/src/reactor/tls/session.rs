@@ -18,8 +18,7 @@ use x509_cert::der::Decode as _;
 use super::{ListenerTls, Session};
 use crate::front::ClientCertificate;
 
-/// Returns the crypto provider for all TLS in a node: the `ring` crate, with the fastest ciphers first. The P-384 key
-/// exchange is six times slower than X25519. It is disabled, because rustls would otherwise prefer it.
+/// Returns the crypto provider for all TLS in a node: the `ring` crate, with the fastest ciphers first.
 pub fn provider() -> Arc<CryptoProvider> {
     let fastest = [
         cipher_suite::TLS13_AES_128_GCM_SHA256,
@@ -32,6 +31,7 @@ pub fn provider() -> Arc<CryptoProvider> {
     )]
     let mut provider = ring::default_provider();
     provider.cipher_suites.sort_by_key(|suite| !fastest.contains(suite));
+    // P-384 is left out: it is six times slower than X25519, and rustls would otherwise prefer it.
     provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
     Arc::new(provider)
 }

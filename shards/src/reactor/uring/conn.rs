@@ -30,10 +30,9 @@ use crate::reactor::places::Place;
 use crate::shard::{ClientInput, Input, Machine, PeerInput};
 use crate::time::Instant;
 
-/// A frame counts as large if at least this many of its bytes are still to be received. The rest of a large frame
-/// bypasses the shared receive buffers.
+/// A frame with at least this many bytes still to arrive gets its own receive buffer instead of the shared buffers.
 const BULK: usize = 64 * 1024;
-/// Maximum size of the receive buffer for a large frame's TLS records, in bytes. This size fits in the CPU cache.
+/// Maximum size in bytes of the buffer that receives the ciphertext of a large frame. This size fits in the CPU cache.
 const RECORDS_BYTES_MAX: usize = 256 * 1024;
 
 /// A connection event for the shard's state machine.
@@ -71,7 +70,7 @@ impl From<String> for Broken {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Whose {
     Client,
-    /// A shard of another node.
+    /// The remote end is a shard of another node.
     Peer,
 }
 
@@ -104,7 +103,7 @@ pub(super) enum Recv {
     Multi,
     Single(Box<[u8]>),
     Bulk(Body),
-    /// The receive in flight writes a large frame's TLS records into this buffer.
+    /// A receive for a large frame on a TLS connection is in flight. The buffer takes the encrypted TLS records.
     Records(Vec<u8>),
 }
 
@@ -113,7 +112,7 @@ pub(super) struct RecvWith<'a> {
     /// Whether multishot receives are available.
     pub multi: bool,
     pub spare: &'a mut Vec<Box<[u8]>>,
-    /// The size in bytes of a new plain buffer, which is allocated if `spare` is empty.
+    /// The size in bytes of a newly allocated heap buffer for a single-shot receive.
     pub buffer_bytes: usize,
 }
 
@@ -157,15 +156,16 @@ impl Conn {
         Tag { kind, slot, generation: (self.id.0 >> SLOT_BITS) as u32 }
     }
 
-    /// Cancels the receive in flight. Bytes that it still delivers are handled as usual.
+    /// Cancels the receive in flight. Data that arrives before the cancellation takes effect is handled as usual.
     pub fn stop_receiving(&mut self, ring: &mut Ring) {
         if !matches!(self.recv, Recv::None) && !std::mem::replace(&mut self.cancelled, true) {
             ring.cancel(self.tag(Kind::Recv));
         }
     }
 
-    /// Cancels the multishot receive if at least `BULK` bytes of the incoming frame are missing. The next receive can
-    /// then bypass the shared receive buffers.
+    /// Cancels the multishot receive if at least `BULK` bytes of the incoming frame have yet to arrive. A multishot
+    /// receive can write only into the shared buffers. After the cancellation, a single-shot receive can use a large
+    /// dedicated buffer.
     pub fn make_way_for_bulk(&mut self, ring: &mut Ring) {
         if matches!(self.recv, Recv::Multi) && self.frames.missing() >= BULK {
             self.stop_receiving(ring);
@@ -285,7 +285,10 @@ impl Conn {
         missing < BULK || self.whose == Whose::Peer || intake.reserve(slot, &mut self.reserved, missing)
     }
 
-    /// Starts a receive, in one of the forms that the module documentation lists. No other receive may be in flight.
+    /// Starts a receive on the socket. No other receive may be in flight.
+    ///
+    /// Small frames normally use a multishot receive into shared buffers. Large frames use single-shot receives into
+    /// dedicated buffers.
     pub fn start_receive(&mut self, ring: &mut Ring, with: RecvWith<'_>) {
         let fd = types::Fd(self.socket.as_raw_fd());
         let missing = self.frames.missing();
@@ -329,12 +332,11 @@ impl Conn {
         }
     }
 
-    /// Sends the queued buffers unless a send is in flight. If `may_at_once` is set, a small send uses a direct system
-    /// call instead of io_uring.
+    /// Sends the queued buffers unless a send is in flight. With `may_at_once`, a small send bypasses io_uring.
     ///
     /// Returns the number of bytes to report as sent:
-    /// - Without TLS, the bytes that the direct system call wrote.
-    /// - With TLS, the plaintext bytes of all TLS records that were fully sent since the last call.
+    /// - Without TLS: the bytes that this call sent directly.
+    /// - With TLS: the plaintext bytes whose ciphertext is now fully sent, and that were not reported before.
     pub fn start_send(&mut self, ring: &mut Ring, may_at_once: bool) -> usize {
         let tag = self.tag(Kind::Send);
         let socket = self.socket.as_fd();

@@ -128,8 +128,10 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Cancels the operations in flight, and calls `report` with `exit`. A clean stop is reported after the
-    /// cancellation, and a failure before it.
+    /// Shuts the driver down by cancelling the operations in flight.
+    ///
+    /// The callback `report` receives `exit`. A failure is reported at once, whereas a clean stop is reported only when
+    /// the shutdown is over.
     ///
     /// Returns whether all operations have ended. If not, the kernel may still use this driver's memory, so the driver
     /// must not be dropped.
@@ -197,7 +199,7 @@ impl<M: Machine> Driver<M> {
         self.completions = completions;
     }
 
-    /// Passes all new events to the state machine. Its outputs are drained only after it has handled all these events.
+    /// Passes all new events to the state machine, without collecting any output in between.
     fn feed(&mut self, now: Instant) {
         for event in self.files.events.drain(..) {
             self.machine.handle(now, Input::Disk(event));

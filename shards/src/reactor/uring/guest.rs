@@ -22,8 +22,8 @@ use crate::reactor::mailbox::Doorbell;
 use crate::shard::{FatalReason, Machine};
 use crate::time::Instant;
 
-/// A busy shard's time slice. When it expires, the shard finishes its event loop iteration and returns
-/// control to the executor.
+/// How long a busy shard runs before it yields to other async tasks on its thread. The shard always finishes its
+/// current event loop iteration first.
 const SLICE: Duration = Duration::from_micros(200);
 
 pub(crate) struct Guest<M: Machine> {
@@ -34,8 +34,10 @@ pub(crate) struct Guest<M: Machine> {
 }
 
 impl<M: Machine> Guest<M> {
-    /// Runs a shard until it ends. The callback `rung` must wait until the shard's wake-up eventfd is readable, and
-    /// then read the eventfd. The shard awaits this callback whenever it yields to the executor.
+    /// Runs a shard as an async task until the shard ends.
+    ///
+    /// The shard yields to other tasks by awaiting `rung()`. That callback must wait until the shard's wake-up eventfd
+    /// is readable, and then read the eventfd.
     pub async fn run(start: Start<M>, rung: impl AsyncFn()) {
         let doorbell = Arc::clone(&start.mail.doorbell);
         let set_up = start.set_up(Sleep::InExecutor).and_then(|resources| {
@@ -107,7 +109,8 @@ impl<M: Machine> Drop for Guest<M> {
 struct Alarms {
     /// The expiry times, in descending order.
     due: Vec<Instant>,
-    /// The duration of the newest timeout. The kernel copies it when the timeout is submitted.
+    /// The duration argument for an io_uring timeout. The kernel copies it on submission, so all timeouts share this
+    /// box.
     time: Box<Timespec>,
 }
 

@@ -16,7 +16,7 @@ pub(super) struct Intake {
     bytes_max: usize,
     /// The number of bytes that are reserved for requests that are still being received.
     reserved: usize,
-    /// Fully received requests whose memory a shard may still be using.
+    /// Fully received requests. They are kept to count against the memory limit until the shard has dropped them.
     delivered: Vec<Bytes>,
     /// Table indexes of the connections that wait to reserve memory.
     waiting: VecDeque<u32>,
@@ -27,11 +27,11 @@ impl Intake {
         Self { bytes_max, reserved: 0, delivered: Vec::new(), waiting: VecDeque::new() }
     }
 
-    /// Raises a connection's reservation to `wanted` bytes. `slot` is the connection's table index, and `has` is its
-    /// current reservation.
+    /// Reserves memory for a request that is being received, raising the connection's reservation `*has` to `wanted`
+    /// bytes.
     ///
-    /// Returns `false` if the memory limit is reached. The connection may try again when [`Self::freed`] returns its
-    /// slot.
+    /// Returns `false` at the memory limit. The connection's table index, `slot`, is then queued until [`Self::freed`]
+    /// lists it for a retry.
     pub fn reserve(&mut self, slot: u32, has: &mut usize, wanted: usize) -> bool {
         let more = wanted.saturating_sub(*has);
         let taken = self.taken();
@@ -46,12 +46,13 @@ impl Intake {
         true
     }
 
-    /// Releases a connection's reservation. This is called when its request is complete or the connection ends.
+    /// Releases the memory that a connection reserved for a request. Call this when the request is fully received or
+    /// the connection ends.
     pub fn release(&mut self, has: &mut usize) {
         self.reserved -= std::mem::take(has);
     }
 
-    /// Counts a fully received request against the limit until all other references to it are dropped.
+    /// Counts a fully received request against the memory limit until the shard has dropped every reference to it.
     pub fn deliver(&mut self, frame: &Bytes) {
         self.delivered.push(frame.clone());
     }
@@ -61,8 +62,8 @@ impl Intake {
         !self.waiting.is_empty()
     }
 
-    /// Stops counting the requests that the shard has dropped. Returns the table indexes of the connections that may
-    /// now try again to reserve memory.
+    /// Stops counting dropped requests against the shard's request memory limit. If there is room now, returns the
+    /// table indexes of the connections that were waiting for memory.
     pub fn freed(&mut self) -> impl Iterator<Item = u32> + use<> {
         self.delivered.retain(|frame| !frame.is_unique());
         let has_room = self.taken() < self.bytes_max;

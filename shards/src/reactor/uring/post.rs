@@ -210,7 +210,8 @@ impl<F: Front> Post<F> {
         }
     }
 
-    /// Returns how soon the messages in the overflow queues must be retried, or `None` if there are none.
+    /// Returns the delay before retrying messages that did not fit into a full channel. Returns `None` if no message is
+    /// waiting.
     pub fn retry(&self) -> Option<Duration> {
         let waits = !self.to_control.overflow.is_empty()
             || self.to_shards.iter().flatten().any(|o| !o.overflow.is_empty());

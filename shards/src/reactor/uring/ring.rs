@@ -39,12 +39,12 @@ pub enum KernelUse {
     Oldest,
 }
 
-/// Whether the ring's thread sleeps in io_uring or in an executor.
+/// Where the ring's thread blocks when idle: in `io_uring_enter` on this ring, or in an async runtime (glommio).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Sleep {
     InRing,
-    /// The thread sleeps in an executor. The kernel must therefore post completions without waiting for the thread to
-    /// call `io_uring_enter`.
+    /// The thread blocks on glommio's own ring instead of this ring. That rules out `IORING_SETUP_DEFER_TASKRUN`, which
+    /// posts completions only when the thread enters this ring.
     #[cfg(feature = "glommio")]
     InExecutor,
 }
@@ -67,8 +67,8 @@ pub(super) struct Tag {
     /// The table index of a connection, a listener or a file operation. For a wake-up, it is the target shard's id. The
     /// value fits in 24 bits.
     pub slot: u32,
-    /// The lower 32 bits of the slot's generation. Successive connections in the same `slot` have different
-    /// generations. The value is 0 if the operation does not belong to a connection.
+    /// Distinguishes successive connections that use the same table index. This is the low 32 bits of a reuse counter,
+    /// or 0 if the operation has no connection.
     pub generation: u32,
 }
 
@@ -81,7 +81,7 @@ pub(super) enum Kind {
     Woken = 2,
     /// A read of this core's eventfd. Other threads write to the eventfd to wake this core.
     Eventfd = 3,
-    /// An attempt by this core to wake another shard. The tag's `slot` is the id of that shard.
+    /// An attempt by this core to wake another shard. `Tag::slot` holds the id of the target shard.
     Wake = 4,
     Accept = 5,
     Recv = 6,

@@ -1,19 +1,17 @@
 //! The send queue of one connection. It sends buffers (parts) in order, with at most one operation in flight. The
 //! buffers stay alive until their operation has completed.
 //!
-//! Small sends are normally made at once, by a non-blocking system call. The receiver wakes sooner, and this core needs
-//! no extra event loop iteration to reap a completion. For example, a leader with two followers needs three iterations
-//! per record instead of five, which saves 4 % of its CPU time and about 3 % of the p50 latency.
+//! Small sends normally use a direct non-blocking system call. The receiver wakes sooner, and this core needs no extra
+//! event loop iteration to reap a completion. For example, a leader with two followers needs three iterations per
+//! record instead of five. That saves 4 % of its CPU time and about 3 % of the p50 latency.
 //!
 //! A send goes through io_uring in three cases:
 //! - The send is large.
 //! - Many connections send in the same iteration, so they share the cost of the extra iteration.
 //! - The socket had no room for some of the bytes.
 //!
-//! The queue belongs to one shard core. Parts are sent in place by vectored writes, except that adjacent small parts
-//! are first copied into one. The kernel handles one part faster than many, and copies the bytes in either case.
-//! Pipelined 1 KiB responses cost 0.32 us each when coalesced, and 0.49 us each when sent as 512 separate parts
-//! (measured with `examples/echo.rs`).
+//! Adjacent small parts are merged before a vectored write, because the kernel handles one part faster than many. For
+//! 512 pipelined 1 KiB responses, merging cuts the cost of each from 0.49 us to 0.32 us (`examples/echo.rs`).
 //!
 //! Zero-copy sends are not used: over loopback the kernel copies the bytes on delivery, and each send costs a second
 //! completion.
@@ -37,8 +35,8 @@ const SMALL: usize = 4096;
 /// Maximum size in bytes of a buffer into which adjacent small parts of a send are coalesced.
 const RUN: usize = 64 * 1024;
 
-/// A send of up to this many bytes may bypass io_uring and be made at once. Larger sends go through io_uring: they
-/// often fill the socket, and the extra event loop iteration is cheap compared with copying the data.
+/// Maximum size in bytes of a send that may use a direct system call instead of io_uring. A larger send gains little:
+/// copying dominates its cost, and it often does not fit into the socket buffer.
 const AT_ONCE_MAX: usize = 16 * 1024;
 
 #[derive(Default)]
@@ -103,8 +101,8 @@ impl SendQueue {
         taken
     }
 
-    /// Sends the parts in `flying` directly, without io_uring. Returns the number of bytes that the kernel accepted. On
-    /// an error it returns 0, and the following io_uring send reports the error.
+    /// Sends the current buffers with a non-blocking system call, and returns the number of bytes sent. Returns 0 on an
+    /// error. The caller then retries through io_uring, which reports the error.
     fn send_now(&mut self, socket: BorrowedFd<'_>) -> usize {
         let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
         let fd = socket.as_raw_fd();
@@ -134,7 +132,8 @@ impl SendQueue {
         unsafe { ring.push(entry, tag) };
     }
 
-    /// Moves queued parts into `flying`, the parts of the next send. Adjacent small parts are coalesced.
+    /// Moves buffers from the queue to `self.flying`, which holds the data for the next send. Adjacent small buffers
+    /// are merged into one.
     fn load(&mut self) {
         while self.flying.len() < PARTS_MAX
             && let Some(part) = self.waiting.pop_front()
@@ -265,7 +264,8 @@ mod tests {
             Self::of(near.into(), far.into())
         }
 
-        /// Makes a TCP connection over loopback. A TCP socket that is nearly full may accept only a part of a send.
+        /// Makes a loopback TCP connection, for testing partial sends. A nearly full TCP socket may accept only some of
+        /// the bytes.
         fn tcp() -> Self {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -22,8 +22,8 @@ use crate::time::Instant;
 /// How long a shard spins before it parks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Spin {
-    /// Spins for a fixed time before a park, as long as spins find work often enough. Never spins unless the process
-    /// has more cores than shards.
+    /// Busy-polls briefly before sleeping, if work has recently been arriving within that time. Requires more cores
+    /// than shards; otherwise the shard never polls.
     #[default]
     Auto,
     /// Spins for this many microseconds before every park. With 0 it never spins.
@@ -31,15 +31,16 @@ pub enum Spin {
 }
 
 const BUDGET: Duration = Duration::from_micros(50);
-/// Lower bound on `Spinner::price`, the number of credits that a core needs before it spins.
+/// The minimum number of short sleeps that a core must see before it starts busy-polling.
 const PRICE_MIN: u16 = 4;
-/// Upper bound on `Spinner::price`, the number of credits that a core needs before it spins.
+/// The cap on the number of short sleeps required before a core starts busy-polling. Each fruitless poll doubles the
+/// requirement, up to this value.
 const PRICE_MAX: u16 = 1024;
 
 /// The thread counts as preempted if two consecutive clock readings are further apart than this.
 const LOST_CORE: Duration = Duration::from_micros(200);
 
-/// How long spinning pauses after another thread took the core.
+/// How long busy-polling stays disabled after the thread was preempted during a poll.
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -47,10 +48,11 @@ pub(super) struct Spinner {
     spin: Spin,
     /// Whether the process has more cores than shards. If not, `Spin::Auto` never spins.
     spare_core: bool,
-    /// The core's score for deciding whether to spin, at most `price`. A park shorter than `BUDGET` adds one credit,
-    /// and any other park subtracts one.
+    /// A score that predicts whether busy-polling would find work. Each sleep shorter than the polling time adds 1, and
+    /// each longer sleep subtracts 1. Polling starts when the score reaches the `price` field.
     credit: u16,
-    /// The value that `credit` must have for the core to spin with `Spin::Auto`.
+    /// How many short sleeps, net of long ones, make `Spin::Auto` start busy-polling. The number rises after a poll
+    /// that finds no work, and falls after a poll that finds work.
     price: u16,
     paused_until: Instant,
     pub spins: u64,
@@ -118,7 +120,8 @@ impl Spinner {
         }
     }
 
-    /// Updates the credits after a park that lasted for `time`.
+    /// Records that the core slept for `time`. A short sleep counts in favor of busy-polling, and a long sleep counts
+    /// against it.
     pub fn parked(&mut self, time: Duration) {
         self.credit =
             if time < BUDGET { (self.credit + 1).min(self.price) } else { self.credit.saturating_sub(1) };

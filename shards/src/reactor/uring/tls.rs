@@ -26,8 +26,8 @@ pub(super) struct Layer {
     pub held: Vec<u8>,
     /// Whether any handshake bytes from the other end have been processed.
     pub has_begun: bool,
-    /// The listener's TLS settings that were last used to verify the client's certificate. `None` for a connection
-    /// between nodes.
+    /// The TLS settings that were last used to verify this client. If the listener's settings change, the client's
+    /// certificate is verified again. `None` for a connection between nodes.
     pub listener: Option<Arc<ListenerTls>>,
     /// The expiry of the client's certificate, in ms since 1970.
     pub expiry_ms: Option<i64>,

@@ -190,8 +190,10 @@ impl Replicas {
         }
     }
 
-    /// Sends the delayed responses whose records are now durable, even if the journal still has a backlog. Waiting for
-    /// the backlog to clear could take forever, because replication and other producers can keep refilling it.
+    /// Sends the throttled produce responses whose records are now flushed. `upto` is the journal's flush position.
+    ///
+    /// Each response waits only for the records before it. Waiting for the whole backlog to shrink could take forever,
+    /// because other writers keep adding to it.
     pub(super) fn release_flushed(&mut self, upto: Marker) {
         while self.held.front().is_some_and(|held| held.marker <= upto)
             && let Some(held) = self.held.pop_front()

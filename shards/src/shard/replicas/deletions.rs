@@ -45,7 +45,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// Handles a completed journal flush up to `upto`, and answers the deletions that are now complete.
+    /// Handles a journal flush up to position `upto`, and answers the `DeleteRecords` requests that are now complete.
     pub(super) fn on_deletions_flushed(&mut self, upto: Marker) {
         for deletion in &mut self.deletions {
             deletion.marker = deletion.marker.filter(|&marker| marker > upto);
@@ -53,8 +53,9 @@ impl Replicas {
         self.finish_deletions();
     }
 
-    /// Answers each waiting deletion that is durable on this node and known to every in-sync follower. Any deletion for
-    /// a partition that this node no longer leads is answered with an error.
+    /// Responds to the pending `DeleteRecords` requests whose outcome is known:
+    /// - A request succeeds once the new log start offset is durable on this node and known to every in-sync follower.
+    /// - A request fails if this node no longer leads the partition.
     pub fn finish_deletions(&mut self) {
         if self.deletions.is_empty() {
             return;
@@ -80,8 +81,8 @@ impl Replicas {
         self.arm_deletions();
     }
 
-    /// Answers overdue deletions with a timeout error. This does not cancel them: they become durable once the disk has
-    /// caught up.
+    /// Answers overdue `DeleteRecords` requests with a timeout error. The deletions still take effect once the disk
+    /// catches up.
     pub(super) fn expire_deletions(&mut self) {
         let now = self.now;
         let (expired, waiting): (VecDeque<_>, _) =

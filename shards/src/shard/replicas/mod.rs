@@ -74,10 +74,11 @@ pub struct Replicas {
     held: VecDeque<Held>,
     queue: queue::AppendQueue,
     excess: Excess,
-    /// The start time of the current event loop iteration, and the value of `excess` at that time.
+    /// The start time of this event loop iteration, and how many excess bytes had been decompressed by then. Excess
+    /// bytes are those beyond a compression ratio of 256:1.
     ///
-    /// `excess` counts decompressed bytes beyond what an ordinary compression ratio would yield. If `excess` grows too
-    /// much in one iteration, appends that need decompression are refused until the next iteration.
+    /// This guards against decompression bombs. After 32 MiB of excess in one iteration, appends that need
+    /// decompression are refused until the next iteration.
     excess_before: (Instant, Excess),
     pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,
@@ -89,7 +90,7 @@ pub struct Replicas {
     pub changed: Vec<Slot>,
     /// Follower replicas that have progress to report to their leaders.
     pub progressed: Vec<Slot>,
-    /// Undelivered answers to this shard's sessions.
+    /// Operation results that the shard has yet to deliver to its own client sessions.
     pub answers: VecDeque<(ConnId, Token, Answer)>,
     /// The answers that must be sent to sessions on other shards.
     pub mail: VecDeque<(ShardId, ShardMail)>,

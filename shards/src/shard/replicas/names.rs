@@ -5,7 +5,7 @@ use std::fmt;
 use super::Replicas;
 use crate::ids::{PartitionId, ShardId, TopicId};
 
-/// The topic metadata that replicas need.
+/// Looks up a topic's name, and the shard that owns a partition.
 pub trait Topics {
     fn name(&self, topic: TopicId) -> Option<&str>;
 

@@ -25,12 +25,10 @@ pub(super) struct ReadOp {
     pub watch_below_bytes: usize,
     /// Whether the read has `read_committed` isolation.
     pub is_committed: bool,
-    /// The value of `Ledger::forgotten` when the read began. The ledger no longer tracks aborted transactions that
-    /// ended below that offset.
+    /// The lowest offset for which aborted transactions were still known when the read began.
     ///
-    /// While the read waits for the disk, deletion or compaction may advance `Ledger::forgotten` past `from`. The
-    /// ledger can then no longer tell which of the returned records were aborted, so a `read_committed` read is
-    /// retried.
+    /// Deletion or compaction may raise that offset during a disk read. A `read_committed` read is retried if the
+    /// offset rises past its start.
     pub forgotten: Offset,
 }
 
@@ -56,13 +54,14 @@ enum Then {
 }
 
 impl Reads {
-    /// Returns the ticket (request id) for the next read. The ticket is used up only if that read has to wait for the
-    /// disk.
+    /// Returns the id under which the next disk read will be registered. A read served from memory is never registered,
+    /// so it does not use up the id.
     pub fn next_ticket(&self) -> u64 {
         self.last_ticket + 1
     }
 
-    /// Registers a pending disk read for a follower. The read was issued with the ticket from [`Self::next_ticket`].
+    /// Registers a pending disk read of the log in `slot`, on behalf of a replication stream to a follower. The read
+    /// must have been started with the request id from [`Self::next_ticket`].
     pub fn wait_for_stream(&mut self, slot: Slot, read: StreamRead) {
         self.wait(Pending { slot, then: Then::Stream(read) });
     }
@@ -135,8 +134,10 @@ impl Replicas {
         }
     }
 
-    /// Answers a read with `records`. If they total less than `op.watch_below_bytes` and nothing more is readable yet,
-    /// the client is notified when more records become readable.
+    /// Answers a read with `records`.
+    ///
+    /// A read that reached the end of the readable records may have returned fewer than `op.watch_below_bytes` bytes.
+    /// In that case, the reader is also registered for a notification of new records.
     fn finish_read(&mut self, to: ReplyTo, slot: Slot, op: ReadOp, records: Vec<Bytes>) {
         let Some(partition) = self.partitions.get_mut(slot) else {
             let error = ReadError { error: PartitionError::NotOwned, ends: None };
@@ -225,7 +226,8 @@ impl Replicas {
         }
     }
 
-    /// Continues a search until it ends or needs the disk.
+    /// Runs a timestamp search and sends its answer. If a lookup needs a disk read, the search is suspended until that
+    /// read completes.
     fn search(&mut self, to: ReplyTo, slot: Slot, mut search: Search) {
         while let Some(timestamp_ms) = search.question() {
             let ticket = self.reads.next_ticket();

@@ -21,10 +21,10 @@ const QUESTIONS_MAX: u32 = 66;
 pub(super) struct Search {
     /// Only batches that end at or before this offset are searched.
     pub below: Offset,
-    /// The high watermark when the search began. `below <= high_watermark`.
+    /// The high watermark when the search began. The search never goes beyond this offset.
     pub high_watermark: Offset,
     goal: Goal,
-    /// The best match so far: the last non-empty batch that a lookup returned.
+    /// The last non-empty batch that a lookup returned. The search takes its result from this batch.
     best: Option<Bytes>,
     questions: u32,
 }
@@ -32,7 +32,10 @@ pub(super) struct Search {
 #[derive(Clone, Copy, Debug)]
 enum Goal {
     AtOrAfter(i64),
-    /// Finds the largest timestamp by narrowing the range `(known_ms, upto_ms]`, which is still to be searched.
+    /// Finds the largest timestamp by bisection, asking "is there a record at or after time T?". `known_ms` is the
+    /// largest timestamp found so far, and `upto_ms` is the upper bound.
+    ///
+    /// The log's stored maximum is not enough, because it may stem from a deleted or uncommitted record.
     Largest {
         known_ms: i64,
         upto_ms: i64,
@@ -44,7 +47,9 @@ impl Search {
         Self { below, high_watermark: below, goal: Goal::AtOrAfter(timestamp_ms), best: None, questions: 0 }
     }
 
-    /// Begins a search for the first record with the largest timestamp. `upto_ms` is an upper bound for that timestamp.
+    /// Begins a search for the largest timestamp, and for the first record that has it.
+    /// - `upto_ms`: a time that no timestamp in the log exceeds.
+    /// - `below`: the offset at which the search stops.
     pub fn largest(upto_ms: i64, below: Offset) -> Self {
         let goal = Goal::Largest { known_ms: TIMESTAMP_MS_MIN - 1, upto_ms };
         Self { below, high_watermark: below, goal, best: None, questions: 0 }
@@ -71,8 +76,8 @@ impl Search {
         }
     }
 
-    /// Advances the search with a lookup's result. `batch` is the first batch that has a record at or after the
-    /// timestamp returned by [`Self::question`].
+    /// Advances the search with the answer to [`Self::question`]. `batch` is the first batch with a timestamp at or
+    /// after the requested time, if any.
     pub fn take(&mut self, batch: Option<Bytes>) {
         let asked_ms = self.question().expect("it is an answer to a question");
         self.questions += 1;
@@ -109,8 +114,8 @@ mod tests {
     use super::*;
     use crate::batch::BatchBuilder;
 
-    /// Searches for the largest timestamp in `log`, where each element is the timestamp of one batch. `believed_ms` is
-    /// the upper bound that the search starts from. Returns `(largest timestamp, number of lookups)`.
+    /// Searches `log`, a list of batch timestamps, for its maximum. `believed_ms` is the initial guess, which may be
+    /// too high. Returns `(largest timestamp, number of lookups)`.
     fn largest(log: &[i64], believed_ms: i64) -> (Option<i64>, u32) {
         let mut search = Search::largest(believed_ms, Offset(0));
         while let Some(at_ms) = search.question() {

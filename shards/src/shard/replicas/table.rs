@@ -11,12 +11,12 @@ use crate::log::storage::Noted;
 use crate::partition::Partition;
 use crate::stats::{PARTITIONS_MAX, PartitionStats};
 
-/// The replicas of a shard, indexed by log id (`Slot`). Indexing panics if there is no such replica.
+/// The table of a shard's local partition replicas, indexed by `Slot`. Indexing panics if the slot is empty.
 pub struct Partitions {
     node: NodeId,
     slots: Vec<Option<Box<Partition>>>,
-    /// Unflushed appends as `(marker, slot, end)`, in marker order. Once the journal is flushed up to `marker`, the
-    /// log in `slot` is durable up to `end`.
+    /// The unflushed appends as `(journal position, slot, end offset)`, in journal order. Once the journal is flushed
+    /// to that position, the log in `slot` is durable up to the end offset.
     flushing: VecDeque<(Marker, Slot, Offset)>,
 }
 
@@ -58,8 +58,8 @@ impl Partitions {
         slots.into_iter()
     }
 
-    /// Records an unflushed append: the log in `slot` will be durable up to `end` once the journal is flushed up to
-    /// `marker`. Consecutive appends with the same `marker` and `slot` are merged into one entry.
+    /// Records that a log has unflushed records before offset `end`. They become durable when the journal flush reaches
+    /// position `marker`.
     pub fn note_flushing(&mut self, marker: Marker, slot: Slot, end: Offset) {
         match self.flushing.back_mut() {
             Some((m, s, e)) if *m == marker && *s == slot => *e = end,

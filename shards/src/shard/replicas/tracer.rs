@@ -1,7 +1,8 @@
-//! Measures the time from arrival to commit for a sample of appends, while an operator is watching.
+//! Measures the time from arrival to commit for a sample of appends. Sampling runs only while someone keeps requesting
+//! the traces.
 //!
 //! Only one append is traced at a time, and tracing needs no extra clock readings. An untraced append costs one
-//! comparison per stage.
+//! comparison at each trace point.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::observation::{FollowerTrace, Trace, micros};
 use crate::partition::Partition;
 use crate::time::Instant;
 
-/// How long sampling continues after a call to `observe`. Finished traces are kept for the same duration.
+/// How long appends keep being sampled for latency traces after an operator last asked for the traces. Finished traces
+/// are kept for the same duration.
 const WINDOW: Duration = Duration::from_secs(10);
 /// Minimum time between the starts of two traces.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -23,8 +25,8 @@ pub struct Tracer {
     /// An append is traced only if it is written to the log during `from..until`.
     from: Instant,
     until: Instant,
-    /// The reply address and arrival time of the append that most recently left the queue for journal space. With this
-    /// time, the append's trace can include its wait in the queue.
+    /// The requester and arrival time of the last append that left the queue for journal space. With these, a trace can
+    /// include the time spent in that queue.
     dequeued: Option<(ReplyTo, Instant)>,
     running: Option<Running>,
     /// Finished traces with their end times. There are at most `2 * WINDOW / INTERVAL + 1`.
@@ -50,7 +52,7 @@ pub struct Candidate {
 }
 
 impl Tracer {
-    /// Returns the recent traces, and keeps sampling for another [`WINDOW`].
+    /// Returns the recent traces. Tracing runs only on demand, so this call also enables it for the next [`WINDOW`].
     pub fn observe(&mut self, now: Instant) -> Vec<Trace> {
         self.until = now + WINDOW;
         // A partition whose high watermark stands still must not end the sampling of all others.
@@ -78,12 +80,12 @@ impl Tracer {
         self.running = Some(Running { slot, end, arrived, trace });
     }
 
-    /// Returns the running trace if its append is for the replica in `slot` and ends at or before `end`.
+    /// Returns the running trace, if the traced append is in the log `slot` and lies entirely before offset `end`.
     fn reached(&mut self, slot: Slot, end: Offset) -> Option<&mut Running> {
         self.running.as_mut().filter(|running| running.slot == slot && running.end <= end)
     }
 
-    /// Notes that the in-sync follower `node` was sent the log up to `end`.
+    /// Records that the leader has sent all records before offset `end` to the in-sync follower `node`.
     pub fn on_sent(&mut self, now: Instant, slot: Slot, node: NodeId, end: Offset) {
         if let Some(Running { arrived, trace, .. }) = self.reached(slot, end)
             && trace.followers.iter().all(|follower| follower.node != node)
@@ -92,7 +94,8 @@ impl Tracer {
         }
     }
 
-    /// Notes that `node` has the log up to `end`, as durably as the topic requires.
+    /// Records that follower `node` has acknowledged all records before offset `end`. For a topic that requires fsync,
+    /// `end` is the follower's flushed end.
     pub fn on_acked(&mut self, now: Instant, slot: Slot, node: NodeId, end: Offset) {
         if let Some(Running { arrived, trace, .. }) = self.reached(slot, end)
             && let Some(follower) = trace.followers.iter_mut().find(|follower| follower.node == node)

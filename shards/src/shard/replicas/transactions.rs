@@ -1,8 +1,9 @@
 //! Handles transactional appends. Producers send record batches, and the control core sends transaction markers and
 //! offset commits.
 //!
-//! The first batch of a transaction waits here while the coordinator verifies the transaction. The producer's later
-//! batches queue behind it to keep their order. The wait lasts until a definite answer arrives or the deadline passes.
+//! The shard queues a transaction's first batch, and asks the coordinator whether the partition belongs to the
+//! transaction. The producer's later batches queue behind the first to keep their order. The wait ends when the
+//! coordinator confirms or refuses, the deadline passes, or leadership is lost.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -34,11 +35,11 @@ pub struct Unverified {
     numbers: BTreeMap<(PartitionId, Producer), u64>,
     last_number: u64,
     bytes: usize,
-    /// Requests to verify a transaction, which have not been sent to the control core yet.
+    /// The verification requests that still have to be sent to the control core.
     pub requests: Vec<Verification>,
 }
 
-/// The waiting appends of one producer to one partition.
+/// One producer's appends to one partition, held until the coordinator has verified their transaction.
 #[derive(Debug)]
 struct Parked {
     request: Verification,

@@ -12,8 +12,11 @@ use crate::batch::{self, FILLER_OFFSETS_MAX};
 use crate::ids::{LeaderEpoch, Offset};
 use crate::partition::Partition;
 
-/// Pushes empty batches for the offsets `from..to` onto `parts`. Each batch gets the leader epoch that its offsets have
-/// in the log, or `epoch` if that is unknown.
+/// Covers the offset gap `from..to` with empty batches, so that the follower receives contiguous offsets. The batches
+/// are added to `parts`.
+///
+/// Each batch carries the leader epoch of its offsets. The parameter `epoch` is the fallback for offsets whose epoch
+/// the log does not know.
 fn fill(partition: &Partition, mut from: Offset, to: Offset, epoch: LeaderEpoch, parts: &mut Vec<Bytes>) {
     while from < to {
         let known = partition.epoch_of(from).unwrap_or(epoch);

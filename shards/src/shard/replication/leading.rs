@@ -1,19 +1,16 @@
-//! The leader's side of replication streams: tracks subscriptions, and sends records and high watermarks to followers.
+//! The leader's side of replication: pushes records and high watermarks to followers.
 //!
-//! A subscription tracks one follower's position in one log. The leader pushes new records from that position.
-//! - In-sync followers are served first. They get records from memory, in parallel with the leader's journal write.
-//!   Partitions take turns, and each turn has a size limit.
-//! - Followers outside the ISR get the remaining capacity. Their records are read from segments if necessary.
+//! A *stream* is the connection to one remote shard. It carries one *subscription* per partition, which tracks the
+//! follower's position in that log. A stream pauses when it has no flow-control credit or too many unsent bytes.
 //!
-//! Catch-up traffic to followers outside the ISR has a low limit on bytes in flight. The limit protects produce
-//! latency, because new records queue behind catch-up records in the follower's journal. A follower under load slows
-//! catch-up traffic further (see [`super::following`]).
+//! In-sync followers are served first. They get records from memory, in parallel with the leader's journal write.
+//! Partitions take turns of limited size.
 //!
-//! No follower starves, though. Every follower outside the ISR is served occasionally. If its lag does not shrink, it
-//! gets priority, even at the cost of produce latency (see [`super::urgency`]).
-//!
-//! A stream pauses when its credit is used up or it has too many unsent bytes. Its followers fall
-//! behind, but lose no records.
+//! Followers outside the ISR catch up with the remaining capacity, from segments if necessary:
+//! - Few catch-up bytes may be in flight, because new records queue behind them in the follower's journal.
+//! - A follower under load slows its catch-up further (see [`super::following`]).
+//! - To prevent starvation, an occasional send ignores the in-flight limit.
+//! - The limit rises while a follower's lag does not shrink, at the cost of produce latency (see [`super::urgency`]).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -36,8 +33,8 @@ use crate::shard::replicas::Replicas;
 use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, StreamError, Subscribe};
 use crate::time::Instant;
 
-/// The interval between catch-up sends while a stream is over its limit on catch-up bytes in flight. These sends keep
-/// followers outside the ISR from starving.
+/// The interval between sends to followers outside the ISR once their limit on bytes in flight is reached. These extra
+/// sends prevent starvation.
 const CATCH_UP_TURN: Duration = Duration::from_millis(50);
 
 /// The leader's side of one stream: the remote shard's subscriptions and the flow-control state.
@@ -49,14 +46,14 @@ pub(super) struct Outflow {
     credit: i64,
     /// The size of the first credit grant that the follower sent. `credit` never exceeds it.
     window: i64,
-    /// Subscriptions that have records to send to in-sync followers. A subscription appears at most once across `ready`
-    /// and `behind`.
+    /// The in-sync follower replicas that wait to be sent records, in serving order. Each is listed at most once
+    /// across `ready` and `behind`.
     ready: VecDeque<Handle>,
     /// Subscriptions that have records to send to followers outside the ISR.
     behind: VecDeque<Handle>,
-    /// The time at which a subscription in `behind` was last served.
+    /// The last time that a follower outside the ISR had its turn to be sent records.
     caught_up_at: Instant,
-    /// Catch-up bytes in flight: the sum of `Sub::under_way` over all subscriptions.
+    /// The unacknowledged bytes sent to followers outside the ISR, summed over all partitions on this connection.
     catching_up: usize,
     /// The number of segment reads in progress.
     reads: usize,
@@ -75,10 +72,10 @@ struct Sub {
     next: Offset,
     /// The high watermark and log start offset last sent to the follower.
     told: ReadEnds,
-    /// Whether the subscription is in `Outflow::ready` or `Outflow::behind`, or waits for a segment read.
+    /// Whether a send for this subscription is already pending: queued, throttled, or waiting for a segment read.
     is_busy: bool,
-    /// The catch-up records in flight, as `(total bytes, end offset)`. These are records sent while the follower was
-    /// outside the ISR. The whole total counts as in flight until the follower acknowledges the end offset.
+    /// The unacknowledged bytes sent while the follower was outside the ISR, and the offset at which they end. The byte
+    /// count resets only when the follower acknowledges that offset.
     under_way: (usize, Offset),
     urgency: CatchUpUrgency,
 }
@@ -102,7 +99,8 @@ impl Outflow {
         Some(sub)
     }
 
-    /// Stops counting the subscription's catch-up bytes as in flight.
+    /// Stops counting a subscription's catch-up bytes as in flight. Call this once the follower has acknowledged them
+    /// all.
     fn arrived(&mut self, handle: Handle) {
         if let Some(sub) = self.subs.get_mut(&handle) {
             self.catching_up -= std::mem::take(&mut sub.under_way.0);
@@ -126,8 +124,10 @@ impl Outflow {
         Some((handle, true))
     }
 
-    /// Returns the earliest time at which the next follower outside the ISR may be served. Returns `None` if no such
-    /// follower is waiting, or if the leader must first receive more credit or an acknowledgement.
+    /// Returns the earliest time for this connection's next send to a replica outside the ISR. Such sends are throttled
+    /// to protect produce latency.
+    ///
+    /// Returns `None` if no such replica is waiting, or if there is too little flow-control credit.
     fn catch_up_turn(&self, in_flight_max: usize) -> Option<Instant> {
         let front = self.behind.front()?;
         let urgency = self.subs.get(front).map_or_else(CatchUpUrgency::default, |sub| sub.urgency);
@@ -144,7 +144,7 @@ impl Outflow {
     }
 }
 
-/// A segment read for a subscription.
+/// A pending disk read that fetches records from a segment for a follower.
 #[derive(Clone, Copy, Debug)]
 pub struct StreamRead {
     pub conn: ConnId,
@@ -337,7 +337,8 @@ impl Replication {
         Ok(())
     }
 
-    /// Schedules records or offset updates for the followers of each changed partition.
+    /// Schedules sends to the followers of each changed partition. The high watermark and log start offset travel with
+    /// the records. A follower that needs no records gets these offsets in a separate, delayed message.
     pub(super) fn look_at_changes(&mut self, replicas: &mut Replicas) {
         let mut changed = std::mem::take(&mut replicas.changed);
         for slot in changed.drain(..) {
@@ -366,8 +367,8 @@ impl Replication {
         replicas.changed = changed;
     }
 
-    /// Sends the pending high watermark and log start updates as separate messages. These updates normally piggyback on
-    /// records. A timer calls this in case no records have carried them within `watermark_delay`.
+    /// Sends the high watermark and log start offset to followers that have outdated values and need no records. A
+    /// timer calls this after `watermark_delay`, because these offsets normally travel with records.
     pub fn tell_news(&mut self, replicas: &mut Replicas) {
         for conn in std::mem::take(&mut self.news) {
             let Self { streams, active, .. } = self;
@@ -387,7 +388,7 @@ impl Replication {
         }
     }
 
-    /// Requeues the subscriptions that a replication throttle has paused.
+    /// Schedules sends again for the follower replicas that a replication throttle has paused.
     pub(super) fn release_throttled(&mut self) {
         for (conn, handle) in std::mem::take(&mut self.throttled) {
             if let Some(out) = self.out(conn) {
@@ -397,7 +398,8 @@ impl Replication {
         }
     }
 
-    /// Sends pending records to a stream's followers, as far as the stream's limits allow.
+    /// Sends pending records on the replication connection `conn`, as far as its limits allow. One connection serves
+    /// the follower replicas of many partitions.
     pub(super) fn pump(&mut self, replicas: &mut Replicas, conn: ConnId) {
         loop {
             let config = &self.config;
@@ -582,7 +584,8 @@ impl Replication {
         streams
     }
 
-    /// Makes all streams check again whether followers outside the ISR may be sent more records.
+    /// Marks every replication connection for another send attempt, so that delayed sends to followers outside the ISR
+    /// resume.
     pub fn go_on_catching_up(&mut self) {
         let conns = self.conns();
         self.active.extend(conns);

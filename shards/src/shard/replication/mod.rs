@@ -37,20 +37,22 @@ use following::{Following, Inbox};
 pub use leading::StreamRead;
 use leading::{Outflow, Subscriber};
 
-/// Limits catch-up traffic: followers outside the ISR are sent records only while less than 1/`CATCH_UP_SHARE` of the
-/// stream's flow-control window is in use.
+/// Followers outside the ISR are sent records only while less than `1 / CATCH_UP_SHARE` of the connection's
+/// flow-control window is in use. Records sent to in-sync followers also count as use.
 ///
-/// The threshold rises to 1/2 in two cases: a follower has been given priority because its lag does not shrink, or the
-/// stream has sent no catch-up records for `CATCH_UP_TURN`. The second case prevents starvation.
+/// The fraction rises to one half in two cases:
+/// - The follower's lag does not shrink.
+/// - No follower outside the ISR has been served on this connection for a while. This prevents starvation.
 const CATCH_UP_SHARE: u32 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
-    /// Retries the connection to the given remote shard, or a subscription on that connection.
+    /// Reconnects to the given remote shard. If already connected, retries the requests to replicate partitions from
+    /// it.
     Link(NodeId, ShardId),
     /// Retries appending replicated records that the log could not accept.
     Stalled,
-    /// Sends the pending high watermark updates. An update stays pending while there are no records to send it with.
+    /// Sends the high watermark updates that could not piggyback on records in time.
     News,
     /// Resumes sending records to followers outside the ISR.
     CatchUp,
@@ -73,8 +75,8 @@ pub(super) struct Replication {
     subscribers: Map<Slot, Vec<Subscriber>>,
     /// Streams that may have something to send.
     active: BTreeSet<ConnId>,
-    /// Streams with an unsent update of a high watermark or log start. The updates are sent at the latest when
-    /// `Timer::News` fires.
+    /// The connections whose followers are owed a new high watermark or log start offset. `Timer::News` sends any
+    /// update that is still owed when it fires.
     news: BTreeSet<ConnId>,
     /// ISR proposals that have not been sent to the control core yet.
     isr_proposals: Vec<IsrChange>,
@@ -371,8 +373,8 @@ impl Replication {
         }
     }
 
-    /// Handles a change of the cluster's nodes. If a node has registered again, this shard discards the node's old
-    /// streams and its old progress as a follower.
+    /// Handles a change of the cluster's nodes. If a node has a new broker epoch, its old replication connections are
+    /// closed. The progress that the node had acknowledged as a follower is discarded.
     pub fn on_nodes(&mut self, replicas: &mut Replicas, nodes: &[PeerNode]) {
         let standing = |n: &PeerNode| (n.node, NodeStatus { epoch: n.epoch, eligible: n.eligible });
         self.nodes = nodes.iter().map(standing).collect();

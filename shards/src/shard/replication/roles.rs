@@ -10,7 +10,7 @@ use crate::shard::replicas::Replicas;
 use crate::stream::Refusal;
 
 impl Replication {
-    /// Replaces the replication throttles. If they have changed, throttled subscriptions resume immediately.
+    /// Replaces the replication throttles. A change cancels the pauses that the old throttles imposed on followers.
     pub fn set_throttles(&mut self, throttles: Throttles) {
         if throttles != self.throttles {
             self.throttles = throttles;

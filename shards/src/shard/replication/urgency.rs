@@ -12,7 +12,8 @@ use crate::time::Instant;
 
 /// The shortest time between two changes of a follower's catch-up priority (its "urgency").
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The highest catch-up priority. At this level, sixteen times the normal number of bytes may be in flight.
+/// Maximum number of times that a lagging follower's limit on bytes in flight is doubled. Four doublings give 16 times
+/// the normal limit.
 const URGENCY_MAX: u8 = 4;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -20,13 +21,15 @@ pub(super) struct CatchUpUrgency {
     urgency: u8,
     /// The values at the last check: `(time, next offset to send to the follower, leader's log end offset)`.
     seen: Option<(Instant, Offset, Offset)>,
-    /// Whether, at any time since the last check, the follower had been sent all records up to the leader's log end.
+    /// Whether the follower has been sent the whole log at some point since the last progress check.
     was_at_end: bool,
 }
 
 impl CatchUpUrgency {
-    /// Adjusts the urgency, at most once per [`LOOK_EVERY`]. `next` is the next offset to send to the follower, and
-    /// `end` is the leader's log end offset.
+    /// Raises the follower's catch-up priority if its lag shrinks too slowly, and lowers the priority if the lag
+    /// shrinks fast. The priority changes at most once per [`LOOK_EVERY`].
+    ///
+    /// `next` is the next offset to send to the follower, and `end` is the leader's log end offset.
     pub fn look(&mut self, now: Instant, next: Offset, end: Offset) {
         let Some((at, next_before, end_before)) = self.seen else {
             self.seen = Some((now, next, end));
@@ -56,7 +59,7 @@ impl CatchUpUrgency {
         self.urgency > 0
     }
 
-    /// Scales the normal in-flight limit `bytes` by the current urgency. Each step of urgency doubles the limit.
+    /// Scales up a limit on bytes in flight for a follower that catches up too slowly. The factor is 1, 2, 4, 8 or 16.
     pub fn scale(&self, bytes: usize) -> usize {
         bytes.saturating_mul(1 << self.urgency)
     }

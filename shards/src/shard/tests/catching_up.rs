@@ -87,7 +87,7 @@ fn a_followers_throttle_limits_only_that_follower_and_the_leaders_limits_all() {
     assert!((80..110).contains(&(b + c)), "{b} and {c}");
 }
 
-/// Returns a cluster in which A leads two partitions, and C is in the ISR of the second one only.
+/// Returns a cluster in which node A leads partitions 0 and 1. Node C is in the ISR of partition 1 only.
 fn c_is_in_sync_with_one_of_two(replication: ReplicationConfig) -> Cluster {
     let mut cluster = Cluster::with(replication, u64::MAX);
     // A fenced node follows, but does not enter the ISR.

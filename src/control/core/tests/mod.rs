@@ -33,7 +33,7 @@ struct Disk {
     lives: u64,
 }
 
-/// A node's control core with its fake store and shards, from one start of the node until it stops.
+/// A test harness for one run of a node: the real control core, with a fake disk and fake shards.
 struct World {
     control: Control,
     disk: Disk,
@@ -43,7 +43,7 @@ struct World {
     shards: Vec<FakeShard>,
     local: Vec<(LocalId, Reply)>,
     ready: bool,
-    /// The shards that missed the shutdown deadline, and whether the shutdown was clean. `None` until the node stops.
+    /// Set when the node stops: `(shards that missed the deadline, whether the shutdown was clean)`.
     stopped: Option<(Vec<ShardId>, bool)>,
     fatal: Option<ControlFatal>,
 }
@@ -52,8 +52,8 @@ struct World {
 struct FakeShard {
     told: VecDeque<FromControl<Arc<Image>, Reply>>,
     owned: BTreeMap<PartitionId, Assignment>,
-    /// Partitions that the shard was told to drop although they were not assigned to it. This happens when the shard
-    /// still holds a leftover log of the partition.
+    /// Partitions that the shard was told to drop although they were not in `owned`. This is how leftover logs are
+    /// deleted.
     unassigned: Vec<PartitionId>,
     revision: Revision,
     view: Option<Arc<Image>>,
@@ -65,7 +65,7 @@ struct FakeShard {
 }
 
 impl World {
-    /// Starts a node whose store and shards have done nothing yet.
+    /// Starts a node, but does not yet run shard recovery or commit any proposal.
     fn start(shards: u16, disk: Disk) -> Self {
         Self::start_with(shards, disk, TopicDefaults::default())
     }

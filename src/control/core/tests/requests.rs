@@ -302,8 +302,10 @@ fn a_failed_proposal_refuses_its_requests_and_the_next_one_goes_on() {
     world.check_shards();
 }
 
-/// Starts a node and sends it two requests that both delete topic `x`. Both go into one Raft entry, which is not
-/// committed yet. The node will refuse the second deletion of `x`, but that refusal is valid only if the entry commits.
+/// Returns a node with two pending requests that both delete topic `x`.
+///
+/// An uncommitted Raft entry holds the first request's deletion. The second request fails for `x` only if that entry
+/// commits.
 fn relying_on_an_entry() -> World {
     let mut world = World::serving(1);
     world.ask(0, create(&["x", "y"], 1));

@@ -101,7 +101,7 @@ impl World {
         world
     }
 
-    /// Creates the partition [`HELD`].
+    /// Creates a one-partition topic with these replicas and settings. Tests refer to the partition as [`HELD`].
     fn hold(&mut self, replicas: &[u32], config: &[(&str, &str)]) {
         let config = config.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let topic = CreateTopic { replicas: vec![ids(replicas)], config, ..new_topic(500, "held", 1) };

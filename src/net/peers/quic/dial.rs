@@ -28,13 +28,13 @@ use crate::peers::{Inner, handshake};
 use crate::tls::SERVER_NAME;
 use crate::{CallError, Class};
 
-/// Maximum number of cached `Route`s, one for each QUIC peer. At the limit, one route is evicted. It is learned again
-/// at the next TCP handshake with that peer.
+/// Maximum number of peers whose QUIC address and TLS state are cached. Peers announce their QUIC port in the TCP
+/// handshake, so the next such handshake restores an evicted entry.
 const ROUTES_MAX: usize = 1024;
 /// Capacity of the TLS session cache for one peer.
 const SESSIONS_MAX: usize = 16;
-/// UDP to a peer counts as blocked if QUIC to that peer has never worked, and an attempt to open a stream fails after
-/// at least this long.
+/// UDP is assumed to be blocked if opening a QUIC stream takes at least this long and then fails. This applies only to
+/// peers that QUIC has never reached.
 const BLOCKED_AFTER: Duration = Duration::from_millis(900);
 /// How long new connections skip QUIC once UDP is considered blocked.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(60);

@@ -58,8 +58,8 @@ pub(super) struct Quic {
     routes: RefCell<BTreeMap<(String, u16), Rc<Route>>>,
     /// The connections that this node has opened. Adding a connection also removes the closed connections.
     dialed: RefCell<Vec<(PeerIdentity, Connection)>>,
-    /// The QUIC server settings, cached per cluster secret and kind of TLS key. Each entry has its own cache of
-    /// resumable TLS sessions.
+    /// Cached QUIC server configurations, one for each way in which a dialer can authenticate. Each has its own cache
+    /// of resumable TLS sessions.
     servers: RefCell<BTreeMap<Token, Arc<quinn::ServerConfig>>>,
     tasks: [AbortHandle; 2],
 }
@@ -106,8 +106,10 @@ impl Peers {
         Ok(())
     }
 
-    /// Closes this node's outbound QUIC connections to `node`, if the peer's incarnation is `ended` or older. The
-    /// kernel resets a dead process's TCP connections, but QUIC connections would stay open until they time out.
+    /// Closes the outbound QUIC connections to a dead process of `node`, and to that node's earlier processes. The
+    /// parameter `ended` identifies the dead process.
+    ///
+    /// The kernel resets a dead process's TCP connections, but QUIC connections would linger until they time out.
     pub fn close_quic(&self, node: NodeId, ended: Incarnation) {
         let Some(quic) = self.inner.quic.get() else { return };
         let has_ended = |peer: &PeerIdentity| peer.node == node && peer.incarnation <= ended;

@@ -32,7 +32,7 @@ const MERGED_BYTES_MAX: usize = 1 << 16;
 /// Maximum number of socket reads before the task yields.
 const TURN_READS_MAX: usize = 16;
 
-/// A UDP socket for QUIC that queues gossip datagrams separately.
+/// A UDP socket shared by QUIC and gossip. Each protocol has its own receive queue.
 #[derive(Debug)]
 pub struct SharedSocket {
     socket: UdpSocket,
@@ -116,7 +116,7 @@ impl SharedSocket {
         None
     }
 
-    /// Sorts datagrams into the queues until the task is aborted.
+    /// Receives datagrams, and puts each into the QUIC queue or the gossip queue. Runs until the task is aborted.
     pub(super) async fn run(self: Arc<Self>) {
         while self.socket.readable().await.is_ok() {
             // An error means that nothing is left to read, or concerns an earlier datagram.

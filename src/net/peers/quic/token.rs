@@ -16,10 +16,11 @@ use crate::auth::{Credential, NONCE_LEN, QUIC_TOKEN, Secret};
 const RANDOM_LEN: usize = 8;
 const TAG_LEN: usize = 12;
 
-/// The result of verifying a connection id: which cluster secret and which kind of TLS key the dialer uses.
+/// How a QUIC dialer wants to authenticate. The acceptor learns this from the MAC in the dialer's initial connection
+/// id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Token {
-    /// Index of the dialer's secret among the acceptor's secrets.
+    /// Index into the accepting node's list of cluster secrets. It identifies the secret that the dialer used.
     pub secret: usize,
     pub credential: Credential,
 }

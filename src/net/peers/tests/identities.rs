@@ -1,8 +1,10 @@
 use super::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// Starts a node with the identity `me`, and makes it call `b`. The new node expects `b` to have the node id `to`.
-/// Returns the new node and the result of the call.
+/// Starts a node and sends one RPC from it to `b`. Returns the new node and the RPC's result.
+///
+/// - `me`: the new node's identity.
+/// - `to`: the node id under which `b` is addressed.
 async fn stranger(me: PeerIdentity, secret: &[u8], b: &Node, to: u32) -> (Node, Result<Bytes, CallError>) {
     let a = start(me, secret, Config::default()).await;
     a.peers.set_peer(NodeId(to), b.at.clone());

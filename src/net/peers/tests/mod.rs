@@ -1,4 +1,5 @@
-//! Tests of peers over loopback and over pipes. Each test has a runtime of its own; none looks at the clock.
+//! Tests of node-to-node connections, over loopback sockets and pipes. Each test has its own runtime, and no test
+//! depends on wall-clock time.
 
 mod calls;
 #[cfg(feature = "tls")]

@@ -103,8 +103,10 @@ impl Hand {
     }
 }
 
-/// Connects a link to a pipe. Returns the link, a task that yields the connection's close reason, and the other end
-/// of the pipe.
+/// Runs a `Link` (the state of a connection to one peer) over an in-memory byte stream. Returns:
+/// - the `Link`
+/// - a task that yields the reason why the connection closed
+/// - the other end of the byte stream, on which the test plays the peer
 fn linked(config: &Config) -> (Rc<Link>, tokio::task::JoinHandle<String>, Hand) {
     let link = Rc::new(Link::new(config, Rc::default()));
     let (mine, stream) = duplex(FRAME_MAX);

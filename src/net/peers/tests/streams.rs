@@ -14,7 +14,7 @@ const B: NodeId = NodeId(2);
 /// The incarnation of every test node that the `node` helper starts.
 const LIFE: Incarnation = Incarnation(3);
 
-/// Sets the node ids and incarnations in a node's metadata. The registration epoch is ten times the incarnation.
+/// Tells a `Peers` which `(node id, incarnation)` pairs are registered. Each gets the broker epoch `10 * incarnation`.
 fn registered(of: &Peers, nodes: &[(u32, u64)]) {
     of.set_registered(nodes.iter().map(|&(node, life)| {
         let registration =
@@ -30,7 +30,7 @@ struct Both {
     of_b: mpsc::Receiver<Stream>,
 }
 
-/// Starts two nodes of one cluster that have each other in their metadata and accept streams for four shards.
+/// Starts two nodes that are ready for shard-to-shard connections. Each node has four shards and knows the other node.
 async fn both(config: Config) -> Both {
     let (a, b) = two(config).await;
     for peers in [&a.peers, &b.peers] {

@@ -1,22 +1,22 @@
 //! Stores the gossip keys in a file in the data directory, so that key changes made at run time survive a restart.
 //!
 //! Initially there is no file, and a node uses the key derived from the cluster secret. The first key change creates
-//! the file. It lists the whole key ring, beginning with the key in use. On restart, the node loads that list instead
-//! of the derived key, so a removed key does not come back.
+//! the file. The file lists the whole keyring, beginning with the key in use. On restart, the node loads that list
+//! instead of the derived key, so a removed key does not come back.
 //!
-//! This code runs on the control core. It writes the file under a temporary name and then renames it. Only the file's
-//! owner can read it. Between key changes, this module keeps only the derived keys in memory.
+//! This code runs on the control core. The file is written under a temporary name and then renamed. Only the file's
+//! owner can read it. This module does not cache the file's keys, but reads them again for each key change.
 //!
 //! | line | content |
 //! |---|---|
 //! | `highwater-gossip-keys 1` | the format |
 //! | `secret HEX` | SHA-256 of the key derived from the cluster secret, at the time of writing |
 //! | `key NUMBER HEX` | a key of 32 bytes; there is one line for each key |
-//! | `end` | the end of the file, which is missing if the file was cut off |
+//! | `end` | the last line, which shows that the file is complete |
 //!
-//! The file is stale if the cluster secret has changed and the file lacks the key derived from the new secret. The node
-//! normally removes a stale file. During a secret rotation, the old secret stays configured as the second secret. For
-//! that time, the node keeps the file and still accepts its keys.
+//! If the cluster secret has changed, the node deletes the file at startup. The file is kept in two cases:
+//! - The file already lists the key derived from the new secret.
+//! - A rotation is in progress, so the old secret is still configured. The node still accepts the file's keys.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -75,10 +75,10 @@ impl DerivedKeys {
 /// The file of gossip keys. It does not exist until the first key change.
 pub(super) struct KeyFile {
     path: PathBuf,
-    /// SHA-256 of the key that is derived from the cluster's secret.
+    /// A fingerprint of the cluster secret: the SHA-256 of the gossip key derived from that secret. The file stores
+    /// this fingerprint, so that a restart can detect a changed secret.
     origin: [u8; 32],
-    /// The keyring's only key while there is no key file. It is derived from the cluster secret. `None` once the file
-    /// exists, and during a rotation of the cluster secret.
+    /// The key derived from the cluster secret, if it is the only key and no key file exists yet. Otherwise `None`.
     only: Option<Box<Key>>,
 }
 
@@ -141,8 +141,8 @@ impl KeyFile {
         Ok((file, ring))
     }
 
-    /// Opens the key file at `path`, and returns a ring with its keys. If there is no file, or it is
-    /// out of date, the ring has only the key `first`, which is derived from the cluster's secret.
+    /// Loads the gossip keyring from the key file at `path`. The parameter `first` is the key derived from the cluster
+    /// secret. It becomes the only key if the file is missing, or belongs to another secret and lacks `first`.
     fn open(path: PathBuf, cluster: &str, first: Key) -> Result<(Self, Keyring), KeysError> {
         let origin = first.digest();
         let mut file = Self { path, origin, only: None };
@@ -186,8 +186,8 @@ impl KeyFile {
         &self.path
     }
 
-    /// Writes the keys of `ring` to the file. `ring` supplies only the key numbers; the bytes come from the keys that
-    /// are already stored. So if a key was just added to `ring`, the caller must also pass it as `new`.
+    /// Saves the keyring to the key file. After adding a key, pass that key as `new`, because a keyring exposes only
+    /// key ids and not key bytes.
     pub(super) fn keep(&mut self, ring: &Keyring, new: Option<Key>) -> Result<(), KeysError> {
         let mut known = match &self.only {
             Some(only) => vec![Key::clone(only)],

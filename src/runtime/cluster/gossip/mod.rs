@@ -1,8 +1,8 @@
-//! Runs gossip for the node, and sets its gossip metadata, seeds and keys. Membership events go to [`crate::control`]
-//! as hints; this code decides nothing itself.
+//! Connects this node to the gossip protocol, and reports which nodes appear alive or dead to [`crate::control`]. The
+//! reports are only advisory; this module decides nothing itself.
 //!
-//! Gossip runs on the control core. It starts only once the node is in a cluster, because a datagram is valid only for
-//! one cluster id.
+//! Gossip runs on the control core. It starts only once the node is in a cluster, because a datagram is valid only
+//! for one cluster id.
 
 mod keys;
 
@@ -27,7 +27,7 @@ use crate::swim::{self, Encryption, Event, KeyError, Keyring, Status, SwimConfig
 
 /// Number of gossip rounds per ping interval.
 const GOSSIP_PER_PING: u32 = 5;
-/// Minimum interval between two warnings that other nodes use unknown keys.
+/// Minimum interval between warnings about gossip datagrams that use an unknown key.
 const WARN_OF_KEYS_EVERY: Duration = Duration::from_secs(60);
 /// First byte of a member's gossip metadata. The member's software version follows.
 const METADATA_FORMAT: u8 = 1;
@@ -54,7 +54,7 @@ pub(super) struct Gossip {
     seeds: Vec<HostPort>,
     /// The port on which every node gossips. If it is `None`, each node uses the port number of its cluster address.
     port: Option<u16>,
-    /// The node endpoints that were last copied from the cluster metadata into the gossip seeds.
+    /// The node addresses last added to the gossip seeds. Used to skip the update when nothing has changed.
     nodes: Vec<Endpoint>,
     /// When this node last warned that other nodes use unknown keys.
     warned_of_keys: Option<Instant>,
@@ -253,8 +253,8 @@ impl Gossip {
         }
     }
 
-    /// Adds all nodes in the cluster metadata to the seeds. The configured seeds may not be enough, because this node
-    /// may have joined through another address.
+    /// Adds all nodes in the cluster metadata to the gossip seeds. Gossip can then find the cluster even if no
+    /// configured seed is a member.
     pub fn know(&mut self, image: &Image) {
         let State::Running(swim) = &mut self.state else { return };
         let known = || image.nodes.values().map(|node| &node.cluster);
@@ -365,8 +365,8 @@ fn foreign_key(from: SocketAddr, key: u8, own: &str) -> String {
     )
 }
 
-/// Whether this node can advertise `ip`, an address that its host name resolves to. The gossip socket, which is bound
-/// to `bound`, must support the address family of `ip`. A loopback `ip` is accepted only if `bound` is loopback too.
+/// Whether `ip` can be advertised as the address of the gossip socket. The socket must support that address family. A
+/// loopback address is allowed only if the socket listens on loopback.
 fn fits(ip: IpAddr, bound: IpAddr) -> bool {
     let family = bound.is_ipv6() || ip.is_ipv4();
     family && can_be_told(ip) && (!ip.is_loopback() || bound.is_loopback())

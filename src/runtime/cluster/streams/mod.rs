@@ -17,7 +17,8 @@ use crate::runtime::fronts::Fronts;
 pub(super) const DIALS_MAX: usize = 1024;
 
 impl Cluster {
-    /// Passes the node registrations in the cluster metadata to `peers`, which checks them in handshakes.
+    /// Copies the node registrations from the cluster metadata to the network layer. The network layer checks
+    /// connecting nodes against these registrations during handshakes.
     pub fn learn(&mut self, image: &Image) {
         let Some(peers) = &self.peers else { return };
         let nodes = || {
@@ -31,8 +32,10 @@ impl Cluster {
         }
     }
 
-    /// Opens a connection from a shard of this node to a shard of another node, in a task.
-    /// If the task cannot start, returns the effect that reports the failure to the shard.
+    /// Spawns a task that connects the local shard `from` to `shard` on `node`.
+    ///
+    /// Returns `None` if the task has started. Otherwise returns a failure message, which the caller must deliver to
+    /// the local shard.
     pub fn dial(&self, from: ShardId, node: NodeId, shard: ShardId, image: &Image) -> Option<Effect> {
         let failed = || Some(to_driver(from, ToDriver::DialFailed { node, shard }));
         let (Some(peers), Some(info)) = (&self.peers, image.nodes.get(&node)) else { return failed() };

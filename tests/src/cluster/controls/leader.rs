@@ -79,8 +79,8 @@ impl Planes {
         self.input(leader, Input::RenewLease { standing }, cx)
     }
 
-    /// Sends membership hints to all nodes, as gossip would. A node that was silent
-    /// for long is reported as dead, and one that is heard from again as joined.
+    /// Tells all nodes about membership changes, as gossip would. A node is reported as dead after a long silence.
+    /// The node is reported as joined when the silence ends.
     fn tell_hints(&mut self, cx: &mut Cx<'_>) {
         for node in 0..self.members.len() {
             let silent = cx.now.since(self.members[node].heard);
@@ -99,7 +99,8 @@ impl Planes {
         }
     }
 
-    /// Returns how recently the leader of the metadata log heard a majority and `node`.
+    /// Returns what the controller needs to decide on a node's request for a partition leadership lease. This includes
+    /// how long ago the controller last heard from a Raft majority, and from that node.
     pub(super) fn standing(&self, leader: usize, node: usize, cx: &Cx<'_>) -> Standing {
         Standing {
             node: node_id(leader),
@@ -122,7 +123,8 @@ impl Planes {
     }
 }
 
-/// Whether the node runs and is connected with the other members of the metadata log in both directions.
+/// Whether the node is running and has a working link to the controller in both directions. The simulated network
+/// models the controller as a separate endpoint.
 pub(super) fn is_reached(node: usize, cx: &Cx<'_>) -> bool {
     let controller = cx.net.controller();
     cx.net.runs(node, cx.now) && cx.net.is_open(node, controller) && cx.net.is_open(controller, node)

@@ -1,7 +1,8 @@
-//! The control planes of a cluster: a real [`Control`] on each node, over an [`Oracle`] that stands in
-//! for the metadata's Raft log. The oracle keeps one order of entries, with one leader at a time. Nodes
-//! learn of entries late, proposals are lost, and the log gets another leader when the current one
-//! cannot reach a majority. Leases and membership hints arrive as they would from the drivers of a node.
+//! Runs a real control plane ([`Control`]) on each node of a simulated cluster.
+//!
+//! An [`Oracle`] replaces the metadata Raft log. The oracle is a single list of committed entries, with one leader at a
+//! time. The simulation delays the delivery of entries and drops some proposals. It elects a new leader when the
+//! current leader cannot reach a majority. It also delivers leases, and gossip about nodes that died or joined.
 
 mod leader;
 mod operator;
@@ -35,8 +36,8 @@ use crate::front::SimWire;
 use crate::plane::{Plane, Truth};
 use crate::world::{self, Upset};
 
-/// Interval of heartbeats and lease renewals in an idle cluster. A run may idle for 45 s, until the session of a dead
-/// consumer group member expires.
+/// Interval between heartbeats, and between lease renewals, in an idle cluster.
+/// The long interval saves simulation steps while a run waits up to 45 s for a dead group member's session to expire.
 const IDLE_STEP: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -47,14 +48,15 @@ pub struct Planes {
     truth: Truth,
     has_changed: bool,
     is_healing: bool,
-    /// Whether the cluster has recovered, and the run only waits for timeouts of consumer groups.
+    /// Whether the cluster has recovered from all faults, and only the consumer groups have yet to settle.
     is_idle: bool,
     /// How long followers of the metadata log wait for its leader before they elect another one.
     patience: Duration,
     /// When the leader of the metadata log last reached a majority.
     quorum_at: Instant,
     elect_at: Instant,
-    /// The requests for leases that the leader of the metadata log has not answered yet: who asked, and when.
+    /// Lease requests that await an answer from the metadata leader.
+    /// Each value holds the requesting node's index, that node's incarnation, and the time of the request.
     leases_asked: BTreeMap<LeaseId, (usize, u32, Instant)>,
     last_lease: u64,
     stops_before_registration: u64,
@@ -66,7 +68,7 @@ pub struct Planes {
 struct Member {
     host: Host,
     stopped: bool,
-    /// When the leader of the metadata log sent the last message that this node acknowledged.
+    /// The time of the controller's last contact with this node.
     heard: Instant,
     /// Whether the other nodes were told that this node is dead.
     mourned: bool,
@@ -93,10 +95,11 @@ pub enum Event {
         asking: Asking,
         asked: Instant,
     },
-    /// Something happens to a node in one of its incarnations.
+    /// An event for one node: the node's index, its incarnation (start count), and the event.
+    /// The event is dropped if that incarnation has ended.
     Node(usize, u32, ForNode),
     Group(groups::Event),
-    /// The transactional client that waits for this number takes its turn.
+    /// A transactional client's timer fires, and the client acts. The value is the timer's id.
     Transaction(u64),
 }
 
@@ -106,9 +109,9 @@ pub enum ForNode {
     /// The node applies the next entry of the metadata log.
     Deliver,
     Timer(u64),
-    /// The node asks for its leadership lease.
+    /// The node should ask the controller to renew its partition leadership lease.
     AskForLease,
-    /// A transactional client's operation, with its number, reaches the node.
+    /// A transactional client's operation on a partition reaches the node. The first field is the request id.
     Op(u64, PartitionId, Op),
 }
 

@@ -92,7 +92,7 @@ impl Planes {
         self.append(Entry { commands }, None, cx);
     }
 
-    /// Makes the node of each pair the leader of the pair's partition, if the node is in sync.
+    /// Elects the leader that `next` names for each partition. A node becomes leader only if it is in sync.
     pub(super) fn elect_leaders(&mut self, next: &[(PartitionId, NodeId)], cx: &mut Cx<'_>) {
         let commands = next.iter().flat_map(|&(id, node)| {
             let now = &self.truth[&id];
@@ -106,7 +106,7 @@ impl Planes {
     }
 }
 
-/// Returns the commands that make the replica at position `at` the leader.
+/// Returns the commands that make `now.replicas[at]` the partition's leader.
 fn prefer_another(id: PartitionId, now: &Assignment, at: usize) -> Vec<Command> {
     let mut order = now.replicas.clone();
     order.rotate_left(at);

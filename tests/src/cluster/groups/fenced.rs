@@ -1,5 +1,7 @@
-//! Checks that a deposed coordinator changes no group. The new coordinator has already read the groups from the
-//! metadata, so it would miss the change. The next takeover would then restore an outdated state of the group.
+//! Checks that a deposed group coordinator cannot change a group.
+//!
+//! Its successor loads the group only once, and would miss such a late change. The stored group would then differ from
+//! the live group, and the next failover would load the wrong state.
 
 use std::sync::Arc;
 
@@ -10,7 +12,8 @@ use highwater::metadata::image::Image;
 use super::NAME;
 use crate::checkers::{Verdict, broken};
 
-/// The groups that an entry must not change, each with its state before the entry.
+/// A check that a metadata log entry from a deposed coordinator has no effect. Holds the name and prior state of each
+/// group that the entry targets.
 pub struct Fenced(Vec<(String, Option<Arc<StoredGroup>>)>);
 
 impl Fenced {

@@ -1,4 +1,4 @@
-//! One member of a consumer group, as its client library keeps it.
+//! The client-side state of one simulated consumer group member, and the requests that the member sends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,13 +25,15 @@ pub enum Protocol {
     /// The members compute the assignments.
     #[default]
     Classic,
-    /// The coordinator assigns (KIP-848).
+    /// The coordinator computes the partition assignments (KIP-848).
     Consumer,
 }
 
 impl Protocol {
-    /// Returns the session timeout: the shortest that a coordinator grants to a classic member, or the one that all
-    /// members of the consumer protocol share.
+    /// Returns the session timeout of a member that uses this protocol.
+    ///
+    /// - Classic protocol: the shortest timeout that a coordinator accepts.
+    /// - Consumer protocol: the fixed timeout that applies to all members.
     pub fn session(self) -> Duration {
         Duration::from_secs(if self == Self::Classic { 6 } else { 45 })
     }
@@ -47,7 +49,7 @@ pub struct Member {
     pub claimed: BTreeSet<i32>,
     /// The name that a static member keeps when it restarts.
     pub instance: Option<String>,
-    /// Number of the member's process.
+    /// How many times the member's process has restarted.
     pub life: u32,
     pub id: String,
     /// The generation, or the epoch, that the member has reached.
@@ -58,14 +60,15 @@ pub struct Member {
     pub owned: BTreeMap<i32, i64>,
     /// The partitions that the coordinator wants back. The member still works on them.
     pub giving_up: BTreeSet<i32>,
-    /// The new partitions that the member's heartbeats do not list yet, because the application is still taking them.
+    /// Newly assigned partitions that the application has not finished setting up.
+    /// Heartbeats do not yet report these partitions as owned.
     pub taking: BTreeSet<i32>,
-    /// The end of the member's session by its own account: from then on it owns nothing.
+    /// The time at which the member considers its session expired. After this time the member owns no partitions.
     pub owns_until: Instant,
     pub stands_still_until: Instant,
 }
 
-/// What a member asks for next.
+/// A member's stage in the group protocol. The stage determines the member's next request to the coordinator.
 #[derive(Clone, Debug, Default)]
 pub enum Phase {
     #[default]
@@ -85,7 +88,7 @@ pub struct Open {
     pub sent: Instant,
     /// The group's highest known generation when the request was sent.
     pub generation: i32,
-    /// The offsets of the group that had been acknowledged when the request reached the node.
+    /// The group's committed offset for each partition when this request arrived. Only acknowledged commits count.
     pub acked: BTreeMap<i32, i64>,
     /// The offsets that the request commits.
     pub commits: BTreeMap<i32, i64>,
@@ -97,7 +100,7 @@ impl Member {
         Caller { group: name_of(self.group), generation: self.generation, member, instance }
     }
 
-    /// Gives up all partitions, to join again.
+    /// Drops all of the member's partitions, and makes the member rejoin the group.
     pub fn release(&mut self) {
         self.owned.clear();
         self.giving_up.clear();
@@ -115,7 +118,7 @@ impl Member {
         member
     }
 
-    /// Sets the member's id if it uses the consumer protocol, in which members choose their own ids.
+    /// Generates the member's id, as a KIP-848 client does. Does nothing for a member of the classic protocol.
     pub fn name_itself(&mut self, at: usize) {
         if self.protocol == Protocol::Consumer {
             self.id = format!("{}-{at}-{}", self.instance.as_deref().unwrap_or("member"), self.life);
@@ -148,7 +151,8 @@ impl Member {
         }
     }
 
-    /// Leaves the group; a static member may say that it comes back.
+    /// Returns the request to leave the group.
+    /// With `comes_back`, a static member of the consumer protocol marks its leave as temporary.
     pub fn farewell(&self, comes_back: bool) -> GroupRequest {
         match self.protocol {
             Protocol::Classic => {
@@ -211,8 +215,10 @@ fn subscription(owned: &BTreeSet<i32>) -> Bytes {
     text.into()
 }
 
-/// Shares the partitions among the members of a generation, in the format of Kafka's consumers.
-/// A partition that another member still owns goes to nobody in this generation.
+/// Divides the partitions among the members of a generation, as the group leader does.
+/// Returns each member's id and assignment, encoded as Kafka's `ConsumerProtocolAssignment`.
+///
+/// If a partition must move but its old owner still holds it, no member gets the partition in this generation.
 pub fn assignments(joined: &Joined, partitions: i32) -> Vec<(String, Bytes)> {
     let count = joined.members.len();
     let is_free = |at: usize, partition: i32| {
@@ -231,13 +237,13 @@ pub fn assignments(joined: &Joined, partitions: i32) -> Vec<(String, Bytes)> {
     (0..).zip(&joined.members).map(|(at, member)| (member.id.clone(), text(at))).collect()
 }
 
-/// Returns the partitions of an assignment that [`assignments`] or the coordinator made.
+/// Decodes the partition numbers from a member's encoded assignment.
 pub fn assigned(assignment: &[u8]) -> Vec<i32> {
     let begin = 2 + 4 + 2 + TOPIC.len() + 4;
     numbers(assignment.get(begin..assignment.len().saturating_sub(4)).unwrap_or_default())
 }
 
-/// Returns the owned partitions of a [`subscription`].
+/// Decodes a member's [`subscription`], and returns the partitions that the member claims to own.
 fn claimed(subscription: &[u8]) -> Vec<i32> {
     let topic = 4 + 2 + TOPIC.len();
     numbers(subscription.get(2 + topic + 4 + topic + 4..).unwrap_or_default())

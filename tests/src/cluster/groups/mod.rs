@@ -1,11 +1,20 @@
-//! Members of consumer groups in a simulated cluster. They join, share partitions, commit and come back, as clients of
-//! both protocols do, in groups of one protocol and in mixed ones. Now and then a member dies, leaves, or stands still for
-//! longer than its session lasts, and answers are lost. Classic members are eager or cooperative. Members of the
-//! consumer protocol may report a new partition late, as clients do while the application is busy.
+//! Simulates the members of consumer groups in a cluster.
 //!
-//! Checked are: a partition never has two owners (by what each of them was told, and when it asked); no committed offset
-//! goes back; no generation goes back; and when the faults are over, every group gets its work done again.
-//! [`Witness`] checks the answers where the coordinators give them.
+//! Members join, get partitions, commit offsets and rejoin. A group uses the classic protocol, the consumer protocol
+//! (KIP-848), or both. Classic members rebalance eagerly or cooperatively. Members of the consumer protocol may report
+//! a new partition late, as clients do while the application is busy. At random, members die, leave, or stall beyond
+//! their session timeout, and responses are lost.
+//!
+//! This module checks, from the members' point of view, that:
+//!
+//! - a partition never has two owners at the same time
+//! - committed offsets and generations never decrease
+//! - every group resumes consuming after the faults end
+//!
+//! A member's ownership expires on a timeout. The timeout starts when the member sends a request, not when the response
+//! arrives.
+//!
+//! [`Witness`] also checks each response at the moment the coordinator sends it.
 
 mod fenced;
 mod member;
@@ -36,17 +45,19 @@ pub struct Groups {
     members: Vec<Member>,
     /// Number of partitions that the members of a group share.
     partitions: i32,
-    /// The groups whose members use different protocols. The generation of such a group restarts after it was empty.
+    /// The groups that may mix classic members with members of the consumer protocol.
+    /// Their generation may decrease, because it restarts after such a group has been empty.
     mixed: BTreeSet<usize>,
-    /// Members of the consumer protocol that delay their join until a member of their group has to give up partitions.
+    /// Members that test an upgrade from the classic to the consumer protocol during a rebalance. To hit that moment,
+    /// each joins only while another member's partitions are being revoked.
     upgraders: BTreeSet<usize>,
-    /// Whether the run still has to stall one member until its unused member id expires. This happens after the faults,
-    /// because the coordinator must stay the same for a whole session.
+    /// Whether a new member should still stall between getting its id and joining with it, so that the id expires. The
+    /// stall happens once, after fault injection ends, because the coordinator must not change meanwhile.
     dawdles: bool,
-    /// The highest offset of each partition whose commit was acknowledged, by group and partition.
+    /// The highest committed offset that a coordinator has acknowledged, by group and partition.
     acked: BTreeMap<(usize, i32), i64>,
-    /// For each group, the highest generation in which a member got partitions. A generation in which no member got any
-    /// yet is lost if the coordinator dies, and the next coordinator may reuse its number.
+    /// For each group, the highest generation in which a member received partitions. Generations of unfinished
+    /// rebalances are ignored, because a new coordinator may reuse their numbers.
     generations: BTreeMap<usize, i32>,
     /// End of the period in which members randomly die, leave and stall.
     unsteady_until: Instant,
@@ -54,7 +65,7 @@ pub struct Groups {
     steadiness: u64,
     /// Chance in each turn that a member leaves, in thousandths.
     leaving: u32,
-    /// Chance per turn, in thousandths, that a member finishes taking new partitions or giving up revoked ones.
+    /// Chance per step, in thousandths, that a member finishes taking over or releasing partitions.
     yielding: u32,
     pub witness: Witness,
     last: u64,
@@ -65,7 +76,7 @@ pub struct Groups {
 #[derive(Clone, Debug)]
 pub enum Event {
     Turn(usize),
-    /// A tool fetches the offsets of this group.
+    /// An observer outside the group fetches the group's committed offsets. The value is the group's index.
     Watch(usize),
     /// A request reaches a node.
     Ask {
@@ -74,14 +85,15 @@ pub enum Event {
         id: LocalId,
         request: GroupRequest,
     },
-    /// An answer reaches a member.
+    /// The coordinator's response to a request reaches the member.
     Hear {
         id: LocalId,
         reply: GroupReply,
     },
 }
 
-/// Lets a member act on the refusal of a request.
+/// Updates a member's state after an error response from the coordinator, for example to make the member rejoin.
+/// Fails if the error is unexpected.
 fn refused(member: &mut Member, error: GroupError) -> Verdict {
     match error {
         GroupError::Rebalancing if member.is_cooperative => member.phase = Phase::Join,
@@ -151,7 +163,8 @@ impl Groups {
         }
     }
 
-    /// Fetches all offsets of a group, for [`Witness`] to check.
+    /// Polls the group's committed offsets: sends one OffsetFetch and schedules the next. The responses serve only to
+    /// check the coordinator.
     pub fn watch(&mut self, group: usize, image: &Image, cx: &mut Cx<'_>) {
         let pause_max = Duration::from_millis(if cx.now < self.unsteady_until { 300 } else { 5000 });
         let next = cx.now + cx.rng.between(Duration::ZERO, pause_max);
@@ -265,8 +278,8 @@ impl Groups {
         member.open = Some(open);
     }
 
-    /// Called when request `id` reaches its node. Records the group's offsets that are acknowledged by now, to check
-    /// the answer against them.
+    /// Call this when a member's request reaches a node. Saves the group's committed offsets, so that the response can
+    /// be checked against them.
     pub fn arrive(&mut self, id: LocalId) {
         let waits = |member: &&mut Member| member.open.as_ref().is_some_and(|open| open.id == id);
         let Some(member) = self.members.iter_mut().find(waits) else { return };
@@ -360,7 +373,8 @@ impl Groups {
         }
     }
 
-    /// Gives a member of the classic protocol its partitions.
+    /// Applies the assignment from a classic member's SyncGroup response.
+    /// Fails if another member still owns one of the partitions.
     fn grant(&mut self, at: usize, open: &Open, partitions: &[i32], now: Instant) -> Verdict {
         let until = open.sent + Protocol::Classic.session();
         if now >= until {
@@ -377,7 +391,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Applies the epoch and the assignment from the coordinator's answer to a member of the consumer protocol.
+    /// Handles a heartbeat response of the consumer protocol: updates the member's epoch and partitions.
+    /// Fails if the epoch decreases, or if another member still owns a newly assigned partition.
     fn follow(&mut self, at: usize, open: &Open, state: &MemberState, now: Instant) -> Verdict {
         let member = &mut self.members[at];
         let until = open.sent + Protocol::Consumer.session();
@@ -441,7 +456,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Describes a group that has not resumed consuming yet. Returns `None` if all have.
+    /// Returns a description of a group that has not yet recovered from the faults.
+    /// Returns `None` if every group is consuming all its partitions.
     pub fn unrest(&self) -> Option<String> {
         let mut owned: BTreeMap<usize, usize> = BTreeMap::new();
         for member in &self.members {

@@ -1,10 +1,12 @@
-//! Checks the answers of coordinators at the moment when they are given, against the metadata log and earlier answers:
+//! Checks each response of a group coordinator, as it is sent, against the metadata log and earlier responses:
 //!
-//! - a fetch shows no commit older than one that was acknowledged or shown before
-//! - a member gets an assignment only under an id that the metadata log has stored
-//! - no commit is accepted from a generation that the metadata log has left behind (G21)
-//! - a takeover alone removes no member and starts no rebalance
-//! - a member id that was handed out expires if it is not used within a session (G2)
+//! - OffsetFetch never returns a commit older than a commit that was already acknowledged or returned.
+//! - A member gets an assignment only after the metadata log has stored its member id.
+//! - An offset commit is refused if the metadata log already has a newer generation of the group (G21).
+//! - A change of coordinator does not by itself remove a member or start a rebalance.
+//! - A new member id expires unless it is used within the session timeout (G2).
+//!
+//! G2 and G21 are rules in `src/groups/README.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +28,8 @@ pub struct Witness {
     asked: BTreeMap<LocalId, Asked>,
     /// Number of the last commit. Commits are numbered as they arrive, which is also their order in the log.
     commit_last: u64,
-    /// When each node last got a request. Its timers up to then have fired.
+    /// When each node last received a group request. The node's timers up to then have fired, so the checker treats
+    /// member ids that expired earlier as removed.
     asked_at: BTreeMap<usize, Instant>,
 }
 
@@ -34,12 +37,14 @@ pub struct Witness {
 struct Group {
     /// The newest leader epoch of the group's coordinator.
     epoch: LeaderEpoch,
-    /// When `epoch` began, and the group at that time. `None` once a member has asked to join or leave.
+    /// The time of the latest coordinator change, and the group's stored state at that time. Used to check that the
+    /// change alone causes no rebalance. Cleared by a join or leave request, which justifies a rebalance.
     taken_over: Option<(Instant, Arc<StoredGroup>)>,
     ever_stored: BTreeSet<String>,
     /// Member ids that a coordinator handed out and that no request has used yet, each with its expiry time.
     promised: BTreeMap<String, Instant>,
-    /// The newest commit of each partition that a coordinator acknowledged or showed, and that coordinator's epoch.
+    /// The newest offset commit that clients know of, per partition, as `(commit's arrival order, coordinator's
+    /// epoch)`. Clients learn of commits from OffsetCommit and OffsetFetch responses.
     shown: BTreeMap<i32, (u64, LeaderEpoch)>,
 }
 
@@ -51,13 +56,16 @@ struct Asked {
     epoch: LeaderEpoch,
     has_expired_id: bool,
     is_of_old_generation: bool,
-    /// A commit number for each partition. For a commit, it is the request's own number. For a fetch, it is the lowest
-    /// number that the answer may contain.
+    /// Maps partitions to commit numbers. OffsetCommit requests are numbered in order of arrival.
+    ///
+    /// - In an OffsetCommit, each partition maps to the request's own number.
+    /// - In an OffsetFetch, each partition maps to a lower bound: the response must not come from an older commit.
     commits: BTreeMap<i32, u64>,
 }
 
 impl Witness {
-    /// Notes the metadata after an entry of the log.
+    /// Records coordinator changes and stored member ids.
+    /// Called with the new `image` after each append to the metadata log.
     pub fn on_image(&mut self, now: Instant, image: &Image) {
         for (name, stored) in image.groups() {
             let (Some(group), Some(slot)) = (self.groups.get_mut(&**name), image.slot_of_group(name)) else {
@@ -74,8 +82,10 @@ impl Witness {
         }
     }
 
-    /// Records a request that reaches a node. `image` is that node's metadata. If the request is a commit, numbers it
-    /// and writes the number into the metadata field of its offsets.
+    /// Call this when a request reaches a node. `image` is that node's view of the cluster metadata.
+    ///
+    /// Writes a sequence number into the `metadata` strings of an OffsetCommit request. Each fetched offset can then be
+    /// traced to its commit.
     pub fn on_request(
         &mut self,
         now: Instant,
@@ -190,8 +200,8 @@ impl Group {
         }
     }
 
-    /// Whether a change of coordinator alone made this reply evict a stored member or start a rebalance. "Alone" means
-    /// that no member joined or left, and that no session can have expired yet.
+    /// Whether `reply` reports an eviction or a rebalance that only a change of coordinator can explain. Returns
+    /// `false` if a join, a leave or a session timeout could be the cause.
     fn is_upset_by_takeover(&self, now: Instant, asked: &Asked, reply: &GroupReply) -> bool {
         let Some((since, stored)) = &self.taken_over else { return false };
         let disturbs = match (reply, &**stored) {

@@ -1,8 +1,8 @@
-//! Transactions in a simulated cluster: producers, a `read_committed` consumer at each replica, and the calls between
-//! control planes. Requests and calls are lost, or arrive long after their sender has given up.
+//! Simulates transactions in a cluster, with producers and one `read_committed` consumer per replica.
+//! Client requests and RPCs between nodes may be lost, or arrive long after the sender has timed out.
 //!
-//! When the faults are over, each transactional id commits once more. Then every replica is read from its start until
-//! no transaction is open, and [`crate::checkers::transactions`] audits the result.
+//! After the faults end, each transactional id commits once more. The consumers then read every replica from its start
+//! until no transaction is open. [`crate::checkers::transactions`] audits the result.
 
 mod producer;
 
@@ -27,7 +27,7 @@ use crate::checkers::transactions::{NAME, Transactions};
 use crate::checkers::{Verdict, Violation, broken};
 use crate::controls::host;
 
-/// Bit that marks the number of a shard operation as a client's. Control planes never set it.
+/// Flag bit in a shard operation's id. Set if a simulated client sent the operation, clear if the control plane did.
 pub const OF_CLIENT: u64 = 1 << 63;
 /// How long a client or a node waits for an answer while there are faults.
 const PATIENCE: Duration = Duration::from_millis(400);
@@ -47,10 +47,10 @@ enum Role {
 #[derive(Debug)]
 struct Client {
     role: Role,
-    /// The number of its request in flight, or of its next turn.
+    /// The id of the client's pending timer. A request uses the same id as its timeout timer.
     number: u64,
     is_waiting: bool,
-    /// Whether it has finished its work for the current stage.
+    /// Whether the client has finished the workload's current `Stage`.
     is_done: bool,
 }
 
@@ -67,12 +67,14 @@ enum Stage {
 #[derive(Debug, Default)]
 pub struct Workload {
     stage: Stage,
-    /// The first `groups` clients are the producers that outlast the faults.
+    /// All producers, followed by all consumers.
+    /// After the faults end, only one producer per transactional id continues, to commit a last transaction.
     clients: Vec<Client>,
+    /// Number of transactional ids. The first `groups` clients are the producers that continue after the faults.
     groups: usize,
     /// The partitions that transactions write records to, each with the end offset of its last acknowledged batch.
     acked: BTreeMap<PartitionId, Offset>,
-    /// The calls between nodes, each with the caller, its incarnation and its id for the call.
+    /// Pending RPCs between nodes. Maps the simulator's request id to the caller's (node index, incarnation, call id).
     calls: BTreeMap<u64, (usize, u32, TxnCallId)>,
     last: u64,
     pub checker: Transactions,
@@ -119,8 +121,8 @@ impl Workload {
         Some(format!("transactions are at {:?}, and wait for {:?}", self.stage, client.role))
     }
 
-    /// Schedules a client's next turn. From now on, the client ignores turns scheduled earlier and answers to its
-    /// earlier requests.
+    /// Schedules the client's next action after `time`.
+    /// The client will ignore its earlier timers, and any responses to its earlier requests.
     fn rest(&mut self, at: usize, time: Duration, cx: &mut Cx<'_>) {
         self.last += 1;
         (self.clients[at].number, self.clients[at].is_waiting) = (self.last, false);
@@ -158,7 +160,9 @@ impl Workload {
         cx.later.push((at, event));
     }
 
-    /// Carries a call from one control plane to another. The caller ignores all results but the first.
+    /// Sends an RPC from the control plane of node `from` to the control plane of node `to`.
+    ///
+    /// A timeout error is always scheduled too. Node `from` uses whichever arrives first, the response or the error.
     pub fn call(&mut self, from: usize, id: TxnCallId, to: usize, request: TxnRequest, cx: &mut Cx<'_>) {
         let life = cx.net.node(from).life;
         let failed = Input::TxnCalled { id, result: Err(TxnError::NotAvailable) };
@@ -217,7 +221,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Handles the reply of the control plane of `node` to a producer or to another node.
+    /// Routes a reply from `node`'s control plane to the requester, which is a producer or another node.
     pub fn on_reply(&mut self, node: usize, id: LocalId, reply: Reply, cx: &mut Cx<'_>) -> Verdict {
         cx.judge.tell(|| format!("request {} is answered: {reply:?}", id.0));
         if let Some((caller, life, id)) = self.calls.remove(&id.0) {
@@ -276,7 +280,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Ends a client's work in this stage, and begins the next stage after the last client.
+    /// Marks a client as done with the current stage of the workload. Once all clients are done, starts the next stage.
     fn finish(&mut self, at: usize, cx: &mut Cx<'_>) -> Verdict {
         self.clients[at].is_done = true;
         if self.clients.iter().any(|client| !client.is_done) {
@@ -304,7 +308,8 @@ impl Workload {
     }
 }
 
-/// Shows the batches of a read to the checker. Returns the offset after the last one.
+/// Passes the records in `read` to the transaction checker.
+/// Returns the offset after the last batch, or `None` if there are no batches.
 fn consume(
     checker: &mut Transactions,
     partition: PartitionId,

@@ -1,5 +1,8 @@
-//! A transactional producer with either protocol. It fetches its group's offset, and then commits batches together with
-//! the next offset. It also aborts, gives up on requests, and restarts.
+//! A simulated transactional producer, which uses transaction protocol version 1 or 2 (KIP-890).
+//!
+//! The producer acts as a consume-transform-produce application. It first fetches its consumer group's committed
+//! offset. Each transaction then writes some batches and advances that offset by one. At random, the producer also
+//! aborts transactions, abandons requests, and restarts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,7 +23,7 @@ use super::Message;
 use crate::checkers::transactions::Transactions;
 use crate::rng::Rng;
 
-/// The topic whose offset the transactions advance.
+/// The input topic. Each committed transaction advances a consumer group's offset in partition 0 of this topic.
 const INPUT: &str = "t1";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,7 +31,7 @@ pub enum Step {
     Init,
     Fetch,
     Add(PartitionId),
-    /// Appends the batch with this number in its transaction.
+    /// Appends one batch. The `usize` is the batch's index within the transaction.
     Append(PartitionId, usize),
     Offsets,
     End(Outcome),
@@ -36,13 +39,14 @@ pub enum Step {
 
 #[derive(Debug, Default)]
 pub struct Producer {
-    /// Names the group and the transactional id. Producers that share it fence each other.
+    /// The index from which the consumer group id and the transactional id are derived.
+    /// Producers with the same index fence each other.
     pub group: usize,
     /// Whether the producer uses transaction protocol version 2 (KIP-890), which bumps its epoch after each
     /// transaction.
     pub bumps_epoch: bool,
     pub steps: VecDeque<Step>,
-    /// The group's offset.
+    /// The last committed input offset that this producer knows of. Each committed transaction adds 1.
     pub input: i64,
     identity: Option<transaction::Producer>,
     sequences: BTreeMap<PartitionId, u32>,
@@ -136,7 +140,7 @@ impl Producer {
         Some((image.slot_of_transaction(&name)?.coordinator?, Message::Control(request)))
     }
 
-    /// Decides what follows a request that has no answer, but may still arrive.
+    /// Chooses the producer's next step after a request has timed out. The request may still reach the broker later.
     pub fn on_silence(&mut self, rng: &mut Rng) {
         match self.steps[0] {
             Step::Append(..) if rng.chance(300) => self.give_up(),

@@ -1,4 +1,6 @@
-//! Adoption: a journal file becomes a segment only if the log's batches in it are committed, and never for a compacted log.
+//! Checks *adoption*, in which a journal file becomes a segment of a log through a hard link.
+//!
+//! All of the log's batches in the file must be committed. A compacted log must never adopt a file.
 
 use highwater_shards::log::adopted::Layout;
 use highwater_shards::log::disk::{DiskOp, FileName};
@@ -8,7 +10,9 @@ use crate::logs::world::Partition;
 
 pub const NAME: &str = "adoption";
 
-/// Checks `op` if it writes the layout of a newly adopted segment.
+/// Checks that a journal file becomes a segment only if its records are committed and its log is not compacted.
+///
+/// The check runs when `op` writes the new segment's index file, which gives the segment's end offset.
 pub fn check(op: &DiskOp, partitions: &[Partition]) -> Verdict {
     let DiskOp::Put { file: FileName::Index(name), parts, .. } = op else { return Ok(()) };
     let Some(layout) = parts.first().and_then(|bytes| Layout::parse(name, bytes)) else { return Ok(()) };

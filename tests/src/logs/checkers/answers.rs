@@ -1,7 +1,7 @@
-//! Answers: each producer gets its answers in time, unless the disk is at fault.
+//! Checks that every append is acknowledged in time, except during disk faults.
 //!
-//! This checker holds answers back as a shard does. While the log's backlog is above its limit, answers wait
-//! until the log reports that the backlog is cleared. If the log forgets to report that, producers get no answer.
+//! A shard holds back acknowledgements while its log has too many unflushed bytes, until the log signals that the
+//! backlog has cleared. This checker does the same, so a missing signal shows up as a late acknowledgement.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,24 +12,27 @@ use highwater_shards::time::Instant;
 use crate::checkers::{Verdict, broken};
 
 pub const NAME: &str = "answers";
-/// Longest time for an answer: enough for the slowest disk, and for the pause after a file could not be created.
+/// Maximum time from an append to its acknowledgement.
+/// This allows for the slowest disk, and for the log's retry delay after it fails to create a file.
 pub const ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// The answers that a shard owes to its producers.
 #[derive(Debug, Default)]
 pub struct Answers {
-    /// Appends that wait for a flush. Each has the journal marker
-    /// that must be flushed first, and the time of the append.
+    /// Appends that wait for a flush, as pairs of (journal position that the flush must reach, time of the append).
     unflushed: VecDeque<(u64, Instant)>,
-    /// Append times of the batches whose answers wait until the log reports that its backlog is cleared.
+    /// The append time of each batch whose acknowledgement is delayed because the log has too many unflushed bytes.
     held: Vec<Instant>,
-    /// End of the last disk fault. Until then, late answers are excused.
+    /// The latest time at which a disk fault was active.
+    /// Waiting before this time does not count toward the acknowledgement deadline.
     faulty_until: Instant,
 }
 
 impl Answers {
-    /// Adds an append whose producer waits for the answer. `is_over`
-    /// tells whether the log's backlog is above its limit.
+    /// Starts tracking an append that needs an acknowledgement.
+    ///
+    /// - `marker`: the journal position that a flush must reach to cover the append
+    /// - `is_over`: whether the number of unflushed bytes is over the limit
     pub fn owe(&mut self, now: Instant, marker: u64, urgency: Urgency, is_over: bool) {
         match urgency {
             Urgency::Sync => self.unflushed.push_back((marker, now)),
@@ -52,7 +55,8 @@ impl Answers {
         }
     }
 
-    /// Sends the held answers, because the log's backlog is cleared.
+    /// Releases the acknowledgements that were held back because of too many unflushed bytes.
+    /// Called when the log signals that this backlog has cleared.
     pub fn release(&mut self) {
         self.held.clear();
     }
@@ -61,7 +65,7 @@ impl Answers {
         self.unflushed.len() + self.held.len()
     }
 
-    /// Excuses late answers up to now, because the disk was at fault.
+    /// Restarts the deadline of all pending acknowledgements at `now`, because a disk fault may have delayed them.
     pub fn excuse(&mut self, now: Instant) {
         self.faulty_until = now;
     }

@@ -1,5 +1,7 @@
-//! Bounds: the bytes that are not yet moved to segments, and
-//! the size of the journal, stay within the configured limits.
+//! Checks that two sizes stay within their configured limits:
+//!
+//! - the amount of data not yet moved from the journal to segments
+//! - the size of the journal
 
 use highwater_shards::log::storage::StorageConfig;
 use highwater_shards::stats::StorageStats;
@@ -9,8 +11,8 @@ use crate::logs::world::Phase;
 
 pub const NAME: &str = "bounds";
 
-/// Returns how many bytes one turn may add to the log's memory before
-/// the limits are checked again: an open chunk and the largest batch.
+/// Returns the tolerance for the log's memory limits, in bytes.
+/// The log can overshoot a limit by one write buffer and a few batches before it notices.
 fn turn(config: &StorageConfig) -> u64 {
     (config.journal.chunk_bytes_max + 2 * config.journal.batch_bytes_max) as u64 + 16 * 1024
 }
@@ -26,7 +28,8 @@ pub fn check(config: &StorageConfig, stats: &StorageStats, phase: Phase) -> Verd
     Ok(())
 }
 
-/// Checks the size of the journal on disk. `most` is the largest limit that any incarnation had.
+/// Checks that the journal's size on disk, `bytes`, is within its limit.
+/// The limit can change at each restart, so `most` is the largest limit configured so far.
 pub fn check_journal(config: &StorageConfig, most: u64, bytes: u64) -> Verdict {
     // Two of the files beyond the spares may be ready ahead.
     let spare = config.journal.file_bytes * (config.journal.spare_files_max as u64 + 5);
@@ -39,8 +42,8 @@ pub fn check_journal(config: &StorageConfig, most: u64, bytes: u64) -> Verdict {
     Ok(())
 }
 
-/// Checks the limits after some time without work. `live_bytes` is
-/// the size of the part of the journal that recovery would read.
+/// Checks that an idle shard stays within its limits for journal size and for data not yet moved to segments.
+/// `live_bytes` is the number of journal bytes that recovery would read.
 pub fn check_idle(config: &StorageConfig, stats: &StorageStats, logs: u64, live_bytes: u64) -> Verdict {
     // Only whole files are released, and one is still being filled.
     let most = config.checkpoint_bytes + config.journal.file_bytes * 5;

@@ -9,7 +9,7 @@ use crate::logs::batches::{self, HORIZON, Record};
 use crate::logs::history::Batch;
 use crate::logs::world::Partition;
 
-/// The loosest compaction settings that a log has had since it was created.
+/// The shortest compaction lag and the shortest tombstone retention that a log has ever had.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
     /// Whether compaction was enabled at any time.
@@ -24,8 +24,9 @@ impl Default for Rules {
     }
 }
 
-/// Checks batches that were read from a log, beginning at offset `from`. The log
-/// may have been compacted. With `whole`, they must be all batches up to `below`.
+/// Checks that a read from offset `from` returned the appended records, except those that compaction may remove.
+///
+/// No batch may extend past offset `below`. If `whole` is set, the read must cover the entire range `from..below`.
 pub fn check(
     p: &Partition,
     from: u64,
@@ -97,8 +98,8 @@ pub fn check(
     if missing.is_empty() { Ok(()) } else { may_be_gone(p, &missing, wall_ms) }
 }
 
-/// Returns the largest timestamp of those records of a batch that compaction
-/// must have kept. Returns `None` if it may have removed all of them.
+/// Returns the latest timestamp among the batch's records that must survive compaction.
+/// Returns `None` if compaction may remove every record.
 pub fn least_max_ms(p: &Partition, batch: &Batch, wall_ms: i64) -> Option<i64> {
     if !p.rules.compacted {
         return Some(batch.max_ms);

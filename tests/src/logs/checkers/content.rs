@@ -1,5 +1,5 @@
-//! Content: a read returns the batches that were appended at its offsets, whole, in order and byte
-//! for byte. It returns no batch that was truncated or deleted before the read was requested.
+//! Checks that a read returns the batches appended at the requested offsets: whole, in order, and byte for byte.
+//! A read must not return a batch that was truncated or deleted before the read was requested.
 
 use std::rc::Rc;
 
@@ -57,8 +57,7 @@ pub fn check(p: &Partition, asked: &Asked, read: &[Bytes], wall_ms: i64) -> Verd
     }
 }
 
-/// Checks that `read` has the same batches as `state`, beginning with batch
-/// number `first` of `state`. Returns the end offset of the last one.
+/// Checks that `read` is a prefix of `state.batches[first..]`. Returns the end offset of the last batch in `read`.
 pub fn same(state: &State, first: usize, read: &[Bytes]) -> Result<u64, String> {
     let mut end = 0;
     for (i, bytes) in read.iter().enumerate() {
@@ -73,8 +72,8 @@ pub fn same(state: &State, first: usize, read: &[Bytes]) -> Result<u64, String> 
     Ok(end)
 }
 
-/// Checks a read during which the log changed. Each batch must have been
-/// there at some time since the request, and they must follow each other.
+/// Checks a read during which the log changed. The batches must be consecutive.
+/// Each batch must have been in the log at some time since the read was requested.
 fn check_loosely(p: &Partition, asked: &Asked, read: &[Bytes]) -> Verdict {
     let fail = |what: String| Err(broken(NAME, format!("{}: {asked:?}, changed since: {what}", p.id)));
     let mut next = None;
@@ -111,8 +110,8 @@ pub fn describe(bytes: &[u8]) -> String {
     }
 }
 
-/// Checks the result of a search for a timestamp. It must be the first batch with
-/// a record of that time or later, among the batches that end by `asked.below`.
+/// Checks the result of a search by timestamp. `found` must be the first batch that has a record at or after
+/// `timestamp_ms`. Only batches whose records all lie below offset `asked.below` count.
 pub fn check_found(p: &Partition, timestamp_ms: i64, asked: &Asked, found: Option<&Bytes>) -> Verdict {
     let fail = |what: String| Err(broken(NAME, format!("{}: from {timestamp_ms} ms on: {what}", p.id)));
     if let Some(bytes) = found {

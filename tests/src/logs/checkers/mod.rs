@@ -1,4 +1,4 @@
-//! The checkers of one shard's log, one file for each.
+//! Invariant checkers for the simulation of one shard's log. Each submodule is one checker.
 
 pub mod adoption;
 pub mod answers;

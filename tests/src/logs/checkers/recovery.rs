@@ -1,10 +1,9 @@
-//! Checks the logs after recovery:
+//! Checks the logs of a shard after recovery:
 //!
-//! - everything that was flushed is there
-//! - of the other entries, exactly those in a prefix of the journal survive, and the prefix is the same for all logs
-//! - what was truncated or deleted does not come back
-//! - the checkpoint and the replayed entries together tell the shard
-//!   the whole history of a log, with nothing repeated or left out
+//! - Every flushed entry survives.
+//! - The surviving entries form a prefix of the journal, which all logs share.
+//! - Truncated or deleted data does not reappear.
+//! - The checkpoint and the replayed entries together cover each log's whole history, without gaps or duplicates.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +15,8 @@ use crate::logs::world::Partition;
 
 pub const NAME: &str = "recovery";
 
-/// Returns the journal markers after which recovery may have
-/// truncated the journal, given where the logs now start and end.
+/// Returns the positions at which the journal may have ended after the crash.
+/// A position qualifies only if the entries up to that position yield every log's recovered start and end offsets.
 pub fn cuts(
     partitions: &[Partition],
     storage: &Storage,

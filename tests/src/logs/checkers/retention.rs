@@ -1,5 +1,7 @@
-//! Retention: a batch is deleted only if it has expired, or if at least `retention_bytes` follow it. Nothing above the
-//! high watermark is deleted. Nothing is deleted unless the topic's cleanup policy allows it.
+//! Checks that retention deletes a batch only if all of these hold:
+//! - The topic's cleanup policy allows deletion.
+//! - The batch is below the high watermark.
+//! - The batch has expired, or the data after the batch reaches the size limit `retention_bytes`.
 
 use highwater_shards::mail::LogConfig;
 
@@ -9,8 +11,9 @@ use crate::logs::world::Partition;
 
 pub const NAME: &str = "retention";
 
-/// Largest overhead of a segment, in bytes. [`FRAME`] is that of each batch in it.
+/// Maximum storage overhead per segment, in bytes.
 const SEGMENT: u64 = 64;
+/// Maximum storage overhead per batch in a segment, in bytes.
 const FRAME: u64 = 8;
 
 pub fn check(p: &Partition, start: u64, wall_ms: i64) -> Verdict {

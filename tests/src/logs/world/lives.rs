@@ -1,5 +1,7 @@
-//! Runs the incarnations of the log: starts each one, compares it with the
-//! model after recovery, and ends it. The last one must finish all its work.
+//! Runs the log under test through a series of process starts and crashes.
+//!
+//! After each recovery, the log is compared with the model of its expected content. At the end, the faults stop, and
+//! all pending flushes and reads must complete.
 
 use std::time::Duration;
 
@@ -47,8 +49,10 @@ impl World {
         self.finish()
     }
 
-    /// Runs the last incarnations. Checks that all work finishes in bounded time after the last fault, that a clean
-    /// stop completes, and that the next start recovers everything.
+    /// Runs the final phase of the simulation, which checks that:
+    /// - all pending work finishes in bounded time after the last fault
+    /// - a clean stop completes
+    /// - the next start recovers everything
     fn finish(&mut self) -> Verdict {
         self.crash_at = None;
         self.start(self.config.lives)?;
@@ -78,7 +82,7 @@ impl World {
         self.recover()
     }
 
-    /// Starts the log again if a fault of the disk ended it.
+    /// Restarts the simulated process and waits for recovery, if a fatal disk fault has killed the process.
     fn revive(&mut self) -> Verdict {
         if self.is_alive() {
             return Ok(());
@@ -87,8 +91,8 @@ impl World {
         self.recover()
     }
 
-    /// Lets time pass without work. Then checks that everything is flushed, and that the
-    /// log has moved batches to segments and released journal files as far as it can.
+    /// Lets the log sit idle, then checks that its background work is done.
+    /// That work is flushing, moving batches to segments, and releasing journal files.
     fn idle(&mut self) -> Verdict {
         for p in &mut self.partitions {
             p.high_watermark = p.high_watermark.max(p.history.flushed_end());
@@ -200,7 +204,8 @@ impl World {
         self.compare(start)
     }
 
-    /// Reads every log, and finds out from the content where recovery truncated the journal.
+    /// Reads every recovered log and compares it with the model. The comparison also determines where recovery
+    /// truncated the journal.
     fn compare(&mut self, start: Start) -> Verdict {
         let mut cuts = self.cuts.clone().expect("found before");
         let mut why = String::new();
@@ -313,7 +318,7 @@ impl World {
         Ok(())
     }
 
-    /// Flips one durable bit, and starts the log again.
+    /// Simulates bit rot: crashes the process, flips one bit in a file on the disk, then restarts and runs recovery.
     fn rot(&mut self) -> Verdict {
         let crash = self.draw_crash();
         self.die(crash);

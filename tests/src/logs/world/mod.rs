@@ -34,12 +34,12 @@ use crate::disk::{Crash, DiskFaults, SimDisk};
 use crate::rng::Rng;
 
 pub const LIVENESS: &str = "liveness";
-/// Longest time that recovery, a stop or any other work that must end may take.
+/// Timeout for a recovery or a clean stop, in virtual time. Exceeding the timeout is a liveness violation.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Maximum number of operations and events in a turn. A turn with more is taken for an endless loop.
+/// Maximum number of events and disk operations that the log may emit in a row. More indicates an endless loop.
 const TURN_MAX: u32 = 100_000;
 
-/// One partition, with its log in this incarnation.
+/// The simulation's state for one partition, including the model of what the partition's log must contain.
 #[derive(Debug)]
 pub struct Partition {
     pub id: PartitionId,
@@ -48,41 +48,46 @@ pub struct Partition {
     pub heard: Heard,
     /// Leader epoch of the next batches.
     pub epoch: u32,
-    /// The partition's high watermark. It is at most the end of the records that no crash can undo.
+    /// The partition's high watermark. Never exceeds the durable end offset of the log.
     pub high_watermark: u64,
-    /// High watermarks of the partition's deleted logs, each by the number
-    /// of logs that were deleted before it. A crash may restore such a log.
+    /// The high watermark at each deletion of this partition's log, kept because a crash may undo a deletion.
+    /// Key 0 is the first deletion. The log can be re-created and deleted again.
     pub dropped: BTreeMap<u32, u64>,
     /// The current settings of the topic.
     pub settings: LogConfig,
-    /// The settings that the log got in this incarnation, if any.
+    /// The settings passed to the log since the last restart, if any.
     pub configured: Option<LogConfig>,
     pub rules: Rules,
-    /// Number of truncations, changes of the log start and deletions of the log.
-    /// A read that is in flight during one of them may return older content.
+    /// Counts the operations that remove records: truncation, advancing the log start offset, and deleting the log. A
+    /// read that overlaps such an operation may still return the removed records.
     pub changes: u64,
-    /// Batches that truncations and deletions removed, each with the value of `changes` after that.
+    /// Batches removed from the log, kept because a read that began before the removal may still return them.
+    /// Each batch is paired with the value of `changes` just after its removal.
     pub removed: Vec<(u64, Rc<Batch>)>,
-    /// Whether the log starts before its true start, because it was rebuilt without a checkpoint.
+    /// Whether the recovered log has a lower start offset than the model. Recovery without a checkpoint can cause this,
+    /// by bringing deleted records back.
     pub is_start_behind: bool,
-    /// Whether a recovery may have restored deleted records at the start
-    /// of the log, and no later recovery has found the true start.
+    /// Whether deleted records may have reappeared. If so, the checks tolerate a log start offset that is too low.
+    ///
+    /// Set by a recovery without a checkpoint. Cleared once a check finds that no records reappeared.
     pub may_start_behind: bool,
     /// The epoch and the next sequence number of each producer.
     pub producers: BTreeMap<u64, (u16, u32)>,
     /// Offset at which the next sequential read continues.
     pub cursor: u64,
-    /// All batches that were ever appended, if the run needs them.
+    /// All batches that were ever appended. Filled only in runs that inject bit rot, and empty otherwise.
     pub ever: Vec<Rc<Batch>>,
 }
 
 impl Partition {
-    /// Returns the highest high watermark that the log in `history.now` has had.
+    /// Returns the partition's high watermark.
+    ///
+    /// If a crash has undone the deletion of the partition's log, returns the value from before the deletion.
     pub fn stable(&self) -> u64 {
         self.dropped.get(&self.history.now.drops).copied().unwrap_or(self.high_watermark)
     }
 
-    /// Called before the log loses all batches outside of `start..end`. Keeps these batches in `removed`.
+    /// Saves the batches outside `start..end` in `removed`. Call this before removing them from the log.
     pub fn lose(&mut self, start: u64, end: u64) {
         self.changes += 1;
         let gone = self.history.now.batches.iter().filter(|b| b.end <= start || b.base >= end);
@@ -113,7 +118,7 @@ pub enum Sizes {
 enum Due {
     Disk(OpNo),
     Event(DiskEvent),
-    /// A disk operation that the saboteur delayed.
+    /// A disk operation that is submitted late, as a deliberate bug to test the checkers.
     Late(DiskOp),
 }
 
@@ -147,23 +152,26 @@ pub struct World {
     dues: u64,
     pub partitions: Vec<Partition>,
     digests: RefCell<Digests>,
-    /// The last journal marker that the log has reported as flushed.
+    /// Sequence number of the last journal chunk that the log has reported as flushed.
     pub flushed: u64,
     pub last_marker: u64,
-    /// Journal markers after which the last recovery may have
-    /// truncated the journal; `None` once the right one is known.
+    /// The journal positions at which recovery may have stopped. Several positions can fit the recovered offsets.
+    /// `None` once a check of the logs' contents has picked one.
     cuts: Option<Vec<u64>>,
-    /// Whether recovery tells the shard the whole history of every log, which can then be compared with the model.
+    /// Whether recovery must restore each log's fingerprint, a hash of its appends and truncations.
+    /// Checkpoints store the fingerprints, so a recovery without a checkpoint clears this flag.
+    /// The flag is set again once the logs have been compared with the model.
     is_known: bool,
-    /// Whether the logs were ever rebuilt without a checkpoint. Their
-    /// recorded histories then no longer go back to their beginnings.
+    /// Whether any recovery has rebuilt the logs without a checkpoint.
+    /// A rebuild restarts each log's running hash of appends and truncations.
     was_rebuilt: bool,
     report: Option<StorageReport>,
     was_stopped: bool,
     lost_checkpoint: Option<Lost>,
     crash_at: Option<(u64, Crash)>,
-    /// Reads of segments and indexes that are in flight. `loads` has the operations on the checkpoint.
+    /// In-flight reads of segment files and index files.
     disk_reads: BTreeSet<OpNo>,
+    /// In-flight operations that load or replace the checkpoint file.
     loads: BTreeSet<OpNo>,
     segment_reads: u64,
     /// Whether the logs of this incarnation were restored from a checkpoint.
@@ -172,17 +180,19 @@ pub struct World {
     /// Number of compactions in this incarnation so far.
     compactions: u64,
     journal_bytes_max: u64,
-    /// Whether the log may fail as a whole, because of a disk fault in this incarnation.
+    /// Whether a fatal error of the log is acceptable, because a disk fault was injected since the last crash.
     pub may_be_fatal: bool,
-    /// Whether reads may fail or find damage, because of a fault in this incarnation.
+    /// Whether a failed read or a report of corrupt data is acceptable, because a fault was injected
+    /// since the last crash.
     pub may_fail_reads: bool,
     pub was_full: bool,
     pub full_until: Option<Instant>,
     pub slow_until: Option<Instant>,
-    /// Whether a bit of a file has flipped. After that, only the batches that the log returns are checked.
+    /// Whether bit rot was injected into a file. Lost batches are then tolerated, but every batch that a read returns
+    /// must still be intact.
     rotten: bool,
     pub sizes: Sizes,
-    /// Answers that the producers of this incarnation wait for.
+    /// The acknowledgements that producers still wait for. Reset when the simulated process ends.
     pub answers: Answers,
     pub readings: BTreeMap<u64, Reading>,
     pub tickets: u64,
@@ -383,7 +393,7 @@ impl World {
         Ok(true)
     }
 
-    /// Checks that producers got their answers in time, unless the disk is at fault.
+    /// Checks that appends were acknowledged in time. Skipped while a fault makes the disk full or slow.
     fn check_answers(&self) -> Verdict {
         let is_at_fault = self.full_until.or(self.slow_until).is_some();
         if is_at_fault { Ok(()) } else { self.answers.check(self.now) }
@@ -467,7 +477,9 @@ impl World {
         wrong.freeze()
     }
 
-    /// Counts a disk operation that began or ended, or a timeout. Ends the process if its crash is due.
+    /// Advances the step counter, and crashes the simulated process if a crash is scheduled for this step.
+    ///
+    /// A step is the submission of a disk operation, the completion of a disk operation, or a timeout.
     fn step(&mut self) {
         self.counts.steps += 1;
         if self.is_alive()
@@ -624,7 +636,9 @@ impl World {
         }
     }
 
-    /// Returns the partition of a replayed entry, or `None` if a later entry drops its log.
+    /// Returns the index of the partition whose log is in `slot`, for use during journal replay.
+    ///
+    /// Returns `None` if the log is deleted further on in the journal.
     fn of_replayed(&self, slot: Slot) -> Result<Option<usize>, Violation> {
         if let Some(i) = self.partitions.iter().position(|p| p.slot == Some(slot)) {
             return Ok(Some(i));
@@ -674,7 +688,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks everything that can be checked at any time: the limits, and the start and end of each log.
+    /// Checks the invariants that always hold: memory use, journal size, and each log's start and end offsets.
     fn check(&mut self) -> Verdict {
         let Some(storage) = &self.storage else { return Ok(()) };
         let stats = storage.stats();
@@ -715,7 +729,8 @@ impl World {
             (self.hash.rotate_left(5) ^ word ^ self.now.as_nanos()).wrapping_mul(0x517c_c1b7_2722_0a95);
     }
 
-    /// Adds an event that the log did not cause, such as a crash, to the hash and to the printed trace.
+    /// Records an action of the simulation, such as a crash. The action goes into the printed trace, and into the hash
+    /// that fingerprints the run.
     pub fn mark(&mut self, what: &str) {
         self.mix(xxh3_64(what.as_bytes()));
         self.tell(|| format!("** {what}"));

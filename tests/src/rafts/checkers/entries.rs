@@ -14,7 +14,7 @@ pub struct Entries(BTreeMap<(u64, u64), Known>);
 #[derive(Debug)]
 struct Known {
     content: u64,
-    /// Term of the entry before this one; `None` until that entry was seen.
+    /// The term of the preceding log entry, or `None` if not yet known.
     before: Option<u64>,
 }
 

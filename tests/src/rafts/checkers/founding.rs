@@ -1,4 +1,4 @@
-//! The cluster is bootstrapped once: every log that still has its first entry begins with the same members.
+//! Checks that the cluster is bootstrapped only once: the first Raft log entry must name the same members on all nodes.
 
 use highwater::raft::types::LogEntry;
 

@@ -1,5 +1,7 @@
-//! Committed entries stay committed: all nodes apply the same entries, each of them once, and
-//! come to the same metadata images. Also, proposers are told the truth about their proposals.
+//! Checks that committed Raft entries stay committed:
+//! - All nodes apply the same entries, each exactly once.
+//! - All nodes have identical metadata after each entry.
+//! - The result reported for a proposal matches what was committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +16,7 @@ pub type Number = u32;
 
 #[derive(Debug, Default)]
 pub struct History {
-    /// The entry at each revision, as the first node applied it.
+    /// The entry at each revision, recorded from whichever node applied that revision first.
     entries: BTreeMap<Revision, Entry>,
     images: BTreeMap<Revision, Image>,
     numbers: BTreeMap<Number, Revision>,
@@ -77,7 +79,8 @@ impl History {
         }
     }
 
-    /// Checks the report to a proposer that its proposal is in the log.
+    /// Checks that some node has applied proposal `number`. Called when the proposer is told that
+    /// the proposal succeeded.
     pub fn done(&self, number: Number) -> Verdict {
         match self.numbers.contains_key(&number) {
             true => Ok(()),
@@ -85,7 +88,7 @@ impl History {
         }
     }
 
-    /// Checks the report to a proposer that its proposal has failed, and is in no log.
+    /// Records that proposal `number` was reported as failed, and checks that no node has applied the proposal.
     pub fn failed(&mut self, number: Number) -> Verdict {
         self.failed.insert(number);
         match self.numbers.contains_key(&number) {

@@ -1,4 +1,4 @@
-//! A term has one leader at most.
+//! Checks Raft's election safety: each term has at most one leader.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,9 @@ use crate::checkers::{Verdict, broken};
 pub struct Leaders(BTreeMap<u64, u64>);
 
 impl Leaders {
-    /// Checks the sender of a message that only the leader of a term may send. `vote` has the term and the sender.
+    /// Records that a node acted as leader by sending entries or a snapshot. Fails if that term has another leader.
+    ///
+    /// `vote` is the message's header field that names the term and its leader.
     pub fn acts(&mut self, vote: &Vote) -> Verdict {
         self.leads(vote.leader_id.term, vote.leader_id.voted_for)
     }

@@ -1,5 +1,7 @@
-//! The checkers of the Raft group, one file for each invariant. They see the messages
-//! between the nodes, what control loops are told, and what disks hold at each start.
+//! Invariant checkers for the Raft group, one file per invariant. The checkers observe:
+//! - the messages between the nodes
+//! - the events that Raft delivers to each node's application, such as committed entries
+//! - the content of each node's disk at startup
 
 pub mod entries;
 pub mod founding;

@@ -289,9 +289,9 @@ fn read_segment(disk: &Disk, segment: &SegmentMeta) -> Vec<Bat> {
 enum Mishap {
     None,
     Error(u64, DiskError),
-    /// The job is cancelled during this operation.
+    /// The job is cancelled while the disk operation with the given number is in flight.
     Cancel(u64),
-    /// The process ends before this operation.
+    /// The process crashes just before the disk operation with the given number.
     Crash(u64),
 }
 
@@ -335,7 +335,7 @@ fn done(outcome: Option<Outcome>) -> Done {
     }
 }
 
-/// Computes by brute force the expected result of compacting `batches`, assuming that all keys fit in the key map.
+/// Returns what compacting `batches` should produce. This brute-force model assumes enough memory for all keys.
 fn expected(batches: &[Bat], job: &Job, cleaned: u64, keep_header: impl Fn(&Bat) -> bool) -> Vec<Bat> {
     let dirty = job.dirty_from.0..cleaned;
     let mut newest: BTreeMap<&[u8], u64> = BTreeMap::new();

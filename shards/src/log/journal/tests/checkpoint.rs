@@ -323,8 +323,8 @@ fn leftovers_of_recycled_files_are_neither_log_nor_evidence() {
     }
 }
 
-/// A new journal can start from a checkpoint that was written before any journal file existed. A node writes such a
-/// checkpoint when it restarts with a different shard count.
+/// A new journal can start from a checkpoint alone, without any journal file. Changing a node's shard count leaves each
+/// shard in this state.
 #[test]
 fn checkpoint_made_by_hand_begins_a_new_journal_and_stays_good() {
     let mut rig = Rig::new(config());

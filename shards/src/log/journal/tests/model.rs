@@ -42,8 +42,7 @@ impl File {
 #[derive(Clone, Debug)]
 pub struct InFlight {
     pub op: DiskOp,
-    /// The `Layer::no` of the newest write that had completed when this operation was submitted. If the operation is a
-    /// sync, it makes its file's writes durable up to this number. Other operations ignore the field.
+    /// Serial number of the last write that completed before this operation was submitted. Only syncs use the field.
     covers: u64,
 }
 
@@ -54,8 +53,7 @@ pub struct Disk {
     removed: BTreeMap<FileNo, File>,
     /// Total number of times that files were recycled.
     pub recycled: usize,
-    /// The files that the disk reports as having a second hard link. A file leaves this list when `Prepare` or
-    /// `Allocate` creates it anew.
+    /// The files that a directory listing reports as hard-linked elsewhere, like a journal file that is also a segment.
     pub linked: Vec<FileNo>,
     pub in_flight: Vec<InFlight>,
     layers: u64,

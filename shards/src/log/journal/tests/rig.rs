@@ -30,7 +30,8 @@ pub fn config() -> JournalConfig {
     }
 }
 
-/// An entry that the journal is expected to hold: a batch or a `Note`. For a `Note`, `bytes` is empty.
+/// An entry that the journal is expected to hold: a record batch, or a log change such as a truncation. For a log
+/// change, `note` is set and `bytes` is empty.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Logged {
     pub partition: PartitionId,
@@ -79,8 +80,8 @@ pub struct Rig {
     pub released: u64,
     /// Number of bytes read from disk since the last restart.
     pub read_bytes: u64,
-    /// The chunks appended since the last restart. Each pair holds a chunk's marker and the number of entries in `log`
-    /// up to the end of that chunk.
+    /// One pair per journal write with entries, since the last restart. `(m, n)` means that a flush up to `m` makes the
+    /// first `n` entries of `self.log` durable.
     pub markers: Vec<(Marker, usize)>,
     /// Number of entries at the front of `log` that were reported flushed or were replayed.
     pub flushed: usize,
@@ -89,7 +90,9 @@ pub struct Rig {
     pub fatal: Option<FatalReason>,
     pub others: Vec<JournalEvent>,
     pub appended: u64,
-    /// Whether generated batches differ only in their first bytes. If false, no two sectors of batch data are equal.
+    /// Selects the filler for the record value of a generated batch. Each value begins with an 8-byte append counter.
+    /// - `true`: dots follow, so different batches have mostly the same bytes.
+    /// - `false`: the counter is repeated, so different batches differ throughout.
     pub alike: bool,
 }
 
@@ -181,7 +184,7 @@ impl Rig {
         }
     }
 
-    /// Returns the position of the chunk that holds the entry at this index in `log`.
+    /// Returns the disk position of the journal write that holds `self.log[entry]`.
     pub fn at(&self, entry: usize) -> LogPosition {
         self.chunk_at[&self.log[entry].lsn.chunk]
     }
@@ -389,8 +392,11 @@ impl Rig {
         self.others.clear();
     }
 
-    /// Checks a finished recovery. The replay must start at the checkpoint and include every flushed entry after it.
-    /// Without a checkpoint, it must start no later than the oldest chunk that the journal still has to keep.
+    /// Checks a finished replay against `self.log`, the list of entries that the test appended. Then removes the
+    /// entries that did not survive the restart from that list.
+    ///
+    /// The replay must start at the checkpoint and include every later flushed entry. Without a checkpoint, only
+    /// flushed entries that an earlier checkpoint made obsolete may be missing.
     pub fn settle_life(&mut self) {
         let report = self.report.unwrap();
         let first_of = |sequence| self.log.partition_point(|l| l.lsn.chunk < sequence);

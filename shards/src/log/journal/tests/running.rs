@@ -1,4 +1,4 @@
-//! Tests of the running journal: where chunks go, group commit, files, backlog and stop.
+//! Tests of the journal after recovery: write placement, group commit, file rollover, backpressure and shutdown.
 
 use super::super::*;
 use super::model::op_no;

@@ -145,9 +145,8 @@ pub struct Rig {
     pub done: BTreeMap<u64, Result<ReadOutput, ReadFault>>,
     /// The ids (tickets) of the finished reads, in order of completion.
     pub order: Vec<u64>,
-    /// The results of in-flight reads that the rig has already executed. It executes a read with an odd `OpNo` as soon
-    /// as the read is issued, and a read with an even `OpNo` only at completion. So if a file changes during a read,
-    /// some reads see the old content and others the new.
+    /// Precomputed results of in-flight reads. Odd-numbered reads get their data on submission, and even-numbered reads
+    /// on completion. A test that changes a file mid-read thus sees both old and new contents.
     pub found: BTreeMap<OpNo, Result<Bytes, DiskError>>,
     /// All bytes that disk reads have returned to the reader.
     pub given: Vec<Bytes>,

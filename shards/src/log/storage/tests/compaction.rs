@@ -132,7 +132,8 @@ fn check_all(rig: &mut Rig, cut: &BTreeSet<PartitionId>) {
     }
 }
 
-/// Completes up to `count` disk operations. Returns `false` once the disk has completed `done_max` operations in total.
+/// Completes up to `count` disk operations. Returns `false` if it stops early because the disk's running total of
+/// operations has reached `done_max`.
 fn step(rig: &mut Rig, count: usize, done_max: u64) -> bool {
     for _ in 0..count {
         if rig.disk.done >= done_max {
@@ -166,10 +167,13 @@ fn script(rig: &mut Rig, done_max: u64, after: &dyn Fn(&mut Rig)) -> bool {
     is_whole
 }
 
-/// Runs `script` repeatedly, with a later crash each time. The first run crashes after 1 disk operation, and each
-/// further run crashes `stride` operations later. Stops once the script finishes before the crash. Returns the last
-/// crash point, which is roughly the script's number of disk operations. The script calls `after` at the end of each of
-/// its rounds.
+/// Runs a fixed workload many times, crashes each run at a later point, and checks the logs after each recovery.
+///
+/// - `stride`: the number of disk operations between one crash point and the next.
+/// - `after`: a hook that the workload calls after each append and once at its end.
+///
+/// Returns the first crash point that lies past the end of the workload. This is roughly the workload's number of disk
+/// operations.
 fn crash_everywhere(seed: u64, stride: u64, after: &dyn Fn(&mut Rig)) -> u64 {
     let mut at = 1;
     loop {

@@ -16,7 +16,7 @@ pub struct File {
     /// Disk-wide sequence number of the last change to this file. A sync covers only the changes made before it was
     /// issued.
     version: u64,
-    /// The file's `(version, content)` after each change that is not synced yet.
+    /// The file's unsynced versions as `(version, content)`, oldest first.
     since: Vec<(u64, Vec<u8>)>,
     /// Whether the file's directory entry is durable, so that it survives a power loss.
     is_named: bool,

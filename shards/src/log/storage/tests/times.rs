@@ -22,7 +22,7 @@ fn retaining(seed: u64) -> Rig {
     rig
 }
 
-/// Returns a batch that is large enough to be written to a segment without waiting for more.
+/// Returns a batch so large that the storage writes it to a segment without buffering further batches.
 fn large(timestamp_ms: i64) -> BatchBuilder {
     BatchBuilder::new().record(timestamp_ms, None, Some(&[7; 7_000]))
 }

@@ -23,7 +23,7 @@ use super::{FILE_MODE, c_string, checked};
 use crate::ids::PartitionId;
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, FolderName, OpNo, SegmentName};
 
-/// The operation that a job performs, and the step that it has reached.
+/// A directory operation, such as a rename, removal or folder sync, and its progress.
 pub(super) enum Task {
     SyncFolder { partition: PartitionId, stage: FolderStage, dir: Option<OwnedFd>, removals: u64 },
     Replace { content: Gather, stage: ReplaceStage, fd: Option<OwnedFd>, temporary: CString },
@@ -38,7 +38,7 @@ pub(super) enum Task {
 pub(super) enum FolderStage {
     Open,
     Flush,
-    /// Flushes `partitions`, the directory that holds all partition folders. Several jobs can share one such flush.
+    /// The folder's parent directory, `partitions/`, is being flushed. Several folders can share one such flush.
     Above,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct DirJob {
 /// What a job has to do after a step.
 pub(super) enum Next {
     Step,
-    /// The job waits for a flush of the parent directory, `partitions`.
+    /// The job waits for a flush of `partitions/`, the directory that holds all partition folders.
     FlushAbove,
     Done(Result<(), DiskError>),
 }
@@ -113,8 +113,8 @@ impl DirJob {
         Self { op, task: Task::RemoveFolder { partition, left }, name: c_string(folder) }
     }
 
-    /// Whether this job is background work, which may have to wait in a queue. All other jobs must start at once,
-    /// because the journal waits for them.
+    /// Whether this job is background work, which may be queued. Other jobs must start without delay, because the
+    /// journal waits for them.
     pub fn is_slow(&self) -> bool {
         matches!(self.task, Task::SyncFolder { .. } | Task::Remove { .. } | Task::RemoveFolder { .. })
     }

@@ -44,8 +44,8 @@ pub(super) struct FileJob {
     /// The path that is to be opened or created. The kernel reads it while the operation is in flight.
     path: CString,
     folder_made: bool,
-    /// The open flags. A segment that is a hard link to a journal file is opened read-only. Such a segment also gets
-    /// `O_DIRECT`, because the journal wrote it with direct I/O.
+    /// The flags for opening the file, normally `O_RDWR`. A segment that was created by hard-linking a journal file is
+    /// opened read-only. It also gets `O_DIRECT`, because the journal wrote it with direct I/O.
     access: OFlags,
     /// Whether the path was unlinked before the open completed. If so, the descriptor may refer to the deleted file or
     /// to a new file at the same path.
@@ -101,8 +101,8 @@ impl FileJob {
         self.stage == Stage::Act && matches!(self.act, Act::Sync)
     }
 
-    /// Completes the job and returns its outcome, if the file is open and no io_uring operation is needed. Returns
-    /// `None` otherwise.
+    /// Tries to finish the job without io_uring. This works on an open file, for a truncation or for a write with no
+    /// bytes left. Returns `None` otherwise.
     pub fn at_once(&mut self) -> Option<Result<(), DiskError>> {
         let fd = self.fd.as_ref().filter(|_| self.stage == Stage::Act)?;
         match &self.act {

@@ -105,7 +105,7 @@ pub(super) struct Write {
     pub op: OpNo,
     pub fd: Fd,
     position: u64,
-    /// The parts to write, which are contiguous in memory.
+    /// The buffers to write. They are contiguous in memory, so one plain write covers them all.
     parts: Vec<Bytes>,
     len: usize,
     done: usize,

@@ -71,11 +71,12 @@ enum Op {
     Prepare(Box<Prepare>),
     File(Box<FileJob>),
     Dir(Box<DirJob>),
-    /// Flushes the `partitions` directory for the jobs in `Files::above_now`.
+    /// An fsync of `partitions`, the parent directory of all partition folders. It makes the creation or removal of
+    /// those folders durable. Several jobs can share one such fsync.
     FlushAbove,
     /// Starts kernel writeback of a file range. Nothing waits for the result.
     WriteBack(partitions::WriteBack),
-    /// Flushes a segment or an index so that it can be closed.
+    /// Flushes a dirty segment or index before its eviction from the cache of open files. The close is a separate step.
     Leave(partitions::Flush),
     /// Closes the last descriptor of a file. If the file was removed, this frees its blocks, which takes a long time.
     Close(i32),
@@ -108,15 +109,16 @@ pub(super) struct Files {
     zeros: Zeros,
     /// The journal's files that are open.
     open: Map<FileNo, Fd>,
-    /// The highest-numbered journal file that was hard-linked as a segment. This file and all earlier ones are full, so
-    /// only later files may be written.
+    /// The newest journal file that also serves as a segment, through a hard link. Only full files are linked, so a
+    /// write to this file or an older one is a bug.
     linked: Option<FileNo>,
     ops: Vec<Option<Op>>,
     free: Vec<u32>,
     /// Indexes of background operations that are queued because [`SLOW_MAX`] others are in flight.
     slow: VecDeque<u32>,
     slow_in_flight: usize,
-    /// Jobs waiting for the in-flight flush of the `partitions` directory.
+    /// The jobs that wait for the running fsync of the `partitions/` directory, as indexes into `ops`. That fsync makes
+    /// the creation or removal of a partition folder durable.
     above_now: Vec<u32>,
     /// Jobs that wait for the next flush of the `partitions` directory.
     above_next: Vec<u32>,
@@ -444,8 +446,8 @@ impl Files {
         }
     }
 
-    /// Starts one flush of the `partitions` directory on behalf of all waiting jobs. Does nothing if such a flush is
-    /// already in flight.
+    /// Starts one fsync of the `partitions/` directory for all jobs that need it. If an fsync is already running, those
+    /// jobs stay queued for the next one.
     fn flush_above(&mut self, ring: &mut Ring) {
         if !self.above_now.is_empty() || self.above_next.is_empty() {
             return;
@@ -471,8 +473,10 @@ impl Files {
         self.flush_above(ring);
     }
 
-    /// Drops the cached handle of `file`, so that no later operation uses the old file. A deletion calls this twice:
-    /// when it starts and when it ends.
+    /// Drops the cached descriptor of a file that is being deleted or replaced, so that no later operation uses it.
+    ///
+    /// A deletion calls this both when it starts and when it ends, because another operation may open the file in
+    /// between.
     fn forget(&mut self, ring: &mut Ring, file: FileName) {
         let FileName::Journal(no) = file else {
             self.note_removed(|other| other == file);

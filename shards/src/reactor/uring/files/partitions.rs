@@ -57,14 +57,15 @@ struct Open {
     last_use: u64,
     /// The number of changes to the file since it was opened.
     changes: u64,
-    /// The value of `changes` that the completed flushes cover. It never exceeds `changes`.
+    /// The file's modification count at the start of its last successful flush. A higher current count means that the
+    /// file is dirty.
     flushed: u64,
     /// Whether the file is being flushed so that it can be closed.
     is_leaving: bool,
     /// The error of a failed eviction flush, which is the flush before a dirty file is closed. The error is reported
     /// when the log later flushes this file.
     failed: Option<DiskError>,
-    /// The byte range `(start, end)` that covers all writes to the file since its writeback was last started.
+    /// The byte range `(start, end)` spanning the writes that still await writeback.
     unwritten: Option<(u64, u64)>,
 }
 
@@ -195,13 +196,13 @@ impl Partitions {
         Some(Flush { file, fd: Rc::clone(&open.fd), changes: open.changes })
     }
 
-    /// Completes a flush that the log requested, and returns the result to report. The result is an error if this flush
-    /// failed, or if an earlier eviction flush of the file failed. An eviction flush runs before a dirty file is closed
-    /// because too many files are open ([`Self::next_leaving`]).
+    /// Handles the completion of a flush that the log requested, and returns the result to report.
     ///
-    /// Returns `None` if this flush succeeded while an eviction flush is still in flight. That success proves nothing:
-    /// the kernel reports a failed write only once, possibly to the eviction flush. The caller must then flush the file
-    /// again.
+    /// The kernel reports a write error only once, possibly to the flush that precedes closing the file
+    /// ([`Self::next_leaving`]).
+    /// - If that other flush has failed, its error is returned.
+    /// - If that other flush is still running, a success proves nothing. The result is `None`, and the caller must
+    ///   flush again.
     pub(super) fn flushed(
         &mut self,
         flush: &Flush,
@@ -223,7 +224,8 @@ impl Partitions {
         Some(result)
     }
 
-    /// Handles the result of an eviction flush ([`Self::next_leaving`]). Then closes unused files if too many are open.
+    /// Records the result of a flush that was started so that the file can be closed. Then closes unused files if too
+    /// many are open.
     pub(super) fn left(&mut self, flush: Flush, result: Result<(), DiskError>) {
         if self.is_of(&flush) {
             self.leaving -= 1;
@@ -239,12 +241,12 @@ impl Partitions {
         self.close_unused(self.open_max);
     }
 
-    /// Whether `flush` still refers to the cached handle of its file.
+    /// Whether the flushed file is still open under the same descriptor.
     fn is_of(&self, flush: &Flush) -> bool {
         self.open.get(&flush.file).is_some_and(|open| Rc::ptr_eq(&open.fd, &flush.fd))
     }
 
-    /// Drops the cached handle of `file` during or after its deletion.
+    /// Drops the cached descriptor of `file`. Call this when the file is deleted.
     pub fn forget(&mut self, file: FileName) {
         self.removals += 1;
         self.remove(file);

@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use crate::log::disk::DiskError;
 
-/// The minimum size of a read or write that uses RWF_DONTCACHE, which leaves nothing in the page cache.
+/// Reads and writes of at least this many bytes use RWF_DONTCACHE, so that they leave nothing in the page cache.
 pub(super) const LARGE_BYTES_MIN: usize = 256 * 1024;
 const RWF_DONTCACHE: i32 = 0x80;
 
@@ -23,7 +23,8 @@ pub(in crate::reactor::uring) struct Uncached {
 }
 
 impl Uncached {
-    /// Returns the read or write flags for an operation whose total size is `bytes`.
+    /// Returns RWF_DONTCACHE for a large read or write, to keep its data out of the page cache. Returns 0 for a small
+    /// operation, or if the file system has refused the flag.
     pub(super) fn flags(&self, bytes: usize) -> i32 {
         if bytes >= LARGE_BYTES_MIN && !self.is_refused.get() { RWF_DONTCACHE } else { 0 }
     }

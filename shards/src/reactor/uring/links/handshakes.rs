@@ -33,10 +33,11 @@ const CAUSES_MAX: usize = 32;
 pub(super) struct Handshakes {
     /// The current settings of each listener with TLS.
     pub listeners: BTreeMap<u8, Arc<ListenerTls>>,
-    /// Connections that wait for a step of their handshake, or for another check of their certificate.
+    /// Connections that wait for CPU time, either to continue their TLS handshake or to have their certificate verified
+    /// again.
     pub queue: VecDeque<ConnId>,
-    /// When each connection's handshake times out, or when its certificate is next checked for expiry. The key is the
-    /// connection's index in the connection table.
+    /// Each connection's next deadline, keyed by its table index. During the handshake, this is the handshake timeout.
+    /// Afterwards, it is the next check for an expired certificate.
     pub deadlines: TimerTable<u32>,
     logged: BTreeMap<String, LogLimit>,
 }
@@ -57,7 +58,8 @@ impl Links {
         self.handshakes.queue.extend(clients.map(|conn| conn.id));
     }
 
-    /// Reports a new connection to the shard's state machine. A TLS connection is reported only after its handshake.
+    /// Tells the shard's state machine that a connection has opened. With TLS, this is deferred until the handshake
+    /// succeeds.
     pub(super) fn announce(&mut self, now: Instant, id: ConnId, opened: Event, tls: Option<Box<Layer>>) {
         let Some((slot, conn)) = self.find(id).filter(|_| tls.is_some()) else {
             return self.events.push(opened);
@@ -66,7 +68,7 @@ impl Links {
         self.handshakes.deadlines.set(slot, now + HANDSHAKE_MAX);
     }
 
-    /// Takes the first queued connection, and advances its handshake or its certificate check. Then closes the
+    /// Does pending TLS work for one connection: a handshake step, or verifying its certificate again. Then closes all
     /// connections whose handshake has timed out or whose certificate has expired.
     pub(super) fn advance_handshakes(&mut self, ring: &mut Ring, now: Instant) {
         if let Some((slot, _)) = self.handshakes.queue.pop_front().and_then(|id| self.find(id)) {

@@ -78,9 +78,10 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of spare buffers kept for reuse by single-shot receives.
 const SPARE_MAX: usize = 64;
 
-/// Small sends use direct system calls if at most this many connections are active in an event loop iteration. With
-/// more connections, all sends are batched into one io_uring submission. Batching is 5 to 10 % cheaper with 64 clients
-/// that each wait for a response.
+/// Small sends bypass io_uring if at most this many connections are active in an event loop iteration.
+///
+/// With few connections, a non-blocking system call per send gives lower latency. With many connections, one io_uring
+/// submission for all sends is cheaper: by 5 to 10 % with 64 clients that each wait for a response.
 const AT_ONCE_CONNECTIONS: usize = 4;
 
 /// Placeholder address for an in-process client, which has no socket.
@@ -270,8 +271,8 @@ impl Links {
         self.announce(now, conn, Event::Client(ClientInput::Opened { conn, peer }), tls);
     }
 
-    /// Takes over a peer connection from the control core. If that fails, the socket is closed, which the peer notices.
-    /// The state machine then gets `DialFailed`, if it had requested the connection.
+    /// Starts serving an established connection to a shard of another node. On failure, the socket is closed. If this
+    /// shard had requested the connection, it also gets a `DialFailed` event.
     pub fn adopt(&mut self, now: Instant, adopted: Adopted, tls: Option<&Tls>) {
         let Adopted { socket, node, remote_shard, epoch, dialed } = adopted;
         let room = self.peers() < self.config.peers_max as usize && self.open() < 1 << SLOT_BITS;
@@ -384,8 +385,8 @@ impl Links {
         }
     }
 
-    /// Begins to close every connection, without sending the queued bytes
-    /// first. [`Self::open`] falls to 0 as the operations in flight complete.
+    /// Begins to close every connection, without first sending the queued bytes. A connection is freed once its
+    /// operations in flight have completed.
     pub fn close_all(&mut self, ring: &mut Ring, reason: CloseReason) {
         for slot in 0..u32::try_from(self.slots.len()).expect("connections are bounded below 2^24") {
             if self.slots[slot as usize].conn.is_some() {
@@ -597,8 +598,10 @@ impl Links {
         }
     }
 
-    /// Begins to close a connection. If the connection is already closing, it keeps its original close reason. A
-    /// repeated call can only make the close immediate, so that it no longer waits for the queued bytes to be sent.
+    /// Begins to close a connection.
+    ///
+    /// If the connection is already closing, the original close reason stays. A later call can turn a graceful close,
+    /// which first sends the queued bytes, into an immediate close. The reverse is not possible.
     fn begin_close(&mut self, ring: &mut Ring, slot: u32, closing: Closing) {
         let conn = self.slots[slot as usize].conn.as_mut().expect("only a connection is closed");
         match &mut conn.closing {
@@ -616,7 +619,8 @@ impl Links {
     }
 }
 
-/// Sets blocking mode on a socket that the control core has handed over. Returns a new TLS session if `tls` is set.
+/// Clears `O_NONBLOCK` on a socket, so that io_uring operations wait for data instead of failing. Returns a new TLS
+/// session if `tls` is set.
 fn prepare(socket: &OwnedFd, tls: Option<&Tls>) -> Result<Option<Box<Layer>>, String> {
     // On a non-blocking socket, the ring's operations would fail instead of waiting for bytes.
     rustix::io::ioctl_fionbio(socket, false).map_err(|_| "its socket cannot be set to blocking mode")?;

@@ -27,7 +27,7 @@ impl Front for NoFront {
     type View = ();
     /// A message from the test's state machine to the control core.
     type Request = String;
-    /// A disk operation for the state machine to start. The test sends it in the role of the control core.
+    /// The test uses replies as commands: each one tells the state machine to start a disk operation.
     type Reply = DiskOp;
 
     fn open(&mut self, _: &mut Cx<'_, Self>, _: SocketAddr) {}

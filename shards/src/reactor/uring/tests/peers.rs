@@ -217,7 +217,7 @@ fn name_of(socket: &UnixStream) -> String {
     std::fs::read_link(link).unwrap().to_string_lossy().into_owned()
 }
 
-/// Waits until the shard has closed the socket with this name.
+/// Waits until the shard has closed a socket. `name` is the socket's link target in `/proc/self/fd`.
 fn until_gone(name: &str) {
     for _ in 0..3000 {
         if sockets_named(name) == 0 {

@@ -1,19 +1,18 @@
-//! The follower's side of replication streams: links to the leaders' shards, and the subscriptions over them.
+//! The follower's side of replication: connects to the leaders' shards, and subscribes to partitions.
 //!
-//! A link is one stream to a remote shard, shared by all partitions replicated from that shard. It stays open as long
-//! as there is at least one such partition. A broken link reconnects with backoff.
+//! A *link* manages the connection to one remote shard, and reconnects with backoff. All partitions replicated from
+//! that shard share the link. The link closes when no partition needs it.
 //!
-//! Only the leader's node knows which of its shards owns a partition. The follower sends its subscription to the last
-//! known owner, or to the node's first shard if no owner is known. If that shard is not the owner, it redirects the
-//! follower.
+//! Only the leader's node knows which of its shards owns a partition. The follower subscribes at the last known owner,
+//! or else at the node's first shard. A shard that is not the owner redirects the follower.
 //!
-//! Each subscription has a handle that is never reused, and the leader's messages carry it. So the follower can
-//! recognise and drop late messages for an earlier leader epoch or log position (rule R22 in the crate's README).
+//! Each subscription has a handle that is never reused, and the leader's messages carry it. So the follower can drop
+//! late messages for an earlier leader epoch or log position (rule R22 in `shards/README.md`).
 //!
 //! The follower applies backpressure through flow-control credit:
-//! - If its log cannot accept records, the stream stalls and the leader gets no new credit.
-//! - If its log is merely under load, the follower withholds part of the credit. The leader then sends less to replicas
-//!   outside the ISR. Producers are not delayed, because they wait only for in-sync replicas.
+//! - If its log cannot accept records, the leader gets no new credit.
+//! - If its log is merely under load, the follower withholds part of the credit. The leader reserves scarce credit for
+//!   in-sync replicas, so catch-up slows down but producers are not delayed.
 
 mod taking;
 
@@ -179,8 +178,8 @@ impl Replication {
         Duration::from_nanos(nanos - self.random() % (nanos / 2))
     }
 
-    /// Ends a partition's subscription and resubscribes after a backoff. `at_once` skips the backoff, but only for the
-    /// first `MENDS_MAX` failures in a row.
+    /// Restarts a partition's subscription to its leader after a backoff. `at_once` skips the backoff, unless the
+    /// subscription has been restarted too many times in a row.
     fn resubscribe(&mut self, slot: Slot, at_once: bool) {
         let following = &mut self.following;
         let Some(followed) = following.followed.get_mut(&slot) else { return };
@@ -205,7 +204,8 @@ impl Replication {
         following.busy.insert(id);
     }
 
-    /// Does the pending work of each link in the `busy` set: dials it, sends its subscriptions, or closes it if unused.
+    /// Services the connections to leaders that need attention. It opens missing connections, sends pending
+    /// subscription requests, and closes unused connections.
     pub(super) fn work_links(&mut self, replicas: &mut Replicas) {
         if replicas.is_stopping {
             self.following.busy.clear();
@@ -288,7 +288,8 @@ impl Replication {
         self.following.busy.insert(id);
     }
 
-    /// Handles the loss of a link's stream. The link's partitions must subscribe again over the next stream.
+    /// Handles a lost connection to a leader's shard. Schedules a reconnect, after which every partition replicated
+    /// from that shard is requested again.
     pub(super) fn on_link_lost(&mut self, id: LinkId, conn: ConnId) {
         let following = &mut self.following;
         let Some(link) = following.links.get_mut(&id).filter(|link| link.conn() == Some(conn)) else {

@@ -17,11 +17,11 @@ use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, St
 /// The delay before retrying an append that the log could not accept.
 const STALL_WAIT: Duration = Duration::from_millis(10);
 
-/// The minimum failure count of a subscription after a [`Refusal::Unavailable`]. The retry backoff grows with the
-/// failure count, so even the first such refusal causes a long wait.
+/// The minimum backoff exponent after the leader answers [`Refusal::Unavailable`]. That state tends to last, so even
+/// the first retry waits long.
 const UNAVAILABLE_TRIES: u32 = 8;
 
-/// An append failed because the log temporarily cannot accept records.
+/// The error for a replicated append that must be retried later, because the local log has no room.
 struct Stalled;
 
 /// The reason why a batch from a leader is refused.
@@ -82,14 +82,16 @@ impl Replication {
         self.timers.set(Timer::Stalled, self.now + STALL_WAIT);
     }
 
-    /// Retries stalled appends without waiting for their timer.
+    /// Retries the replicated appends for which the log had no room. Called after a journal flush, which may free room
+    /// before the retry timer fires.
     pub fn on_log_progress(&mut self, replicas: &mut Replicas) {
         if self.timers.is_set(Timer::Stalled) {
             self.retry_stalled(replicas);
         }
     }
 
-    /// Retries stalled appends, and grants leaders the credit that was withheld.
+    /// Resumes replication after local storage was overloaded. A connection with a stalled append retries that append.
+    /// Any other connection grants its leader the flow-control credit that is due.
     pub fn retry_stalled(&mut self, replicas: &mut Replicas) {
         for conn in self.conns() {
             let Some(inbox) = self.inbox(conn) else { continue };
@@ -101,11 +103,11 @@ impl Replication {
         }
     }
 
-    /// Sends flow-control credit back to the leader, once enough has accumulated to be worth a message.
+    /// Grants flow-control credit to the leader, once enough has accumulated to be worth a message.
     ///
-    /// While its log is under load, this follower withholds 1/[`CATCH_UP_SHARE`] of the flow-control window. This slows
-    /// catch-up traffic: the leader counts withheld credit as in use, and normally serves replicas outside the ISR only
-    /// while less than that fraction is in use. In-sync replicas can still use the rest of the window.
+    /// While local storage is under load, the follower withholds 1/[`CATCH_UP_SHARE`] of the window. The leader
+    /// throttles replicas outside the ISR whenever that much credit is missing. In-sync replicas can still use the
+    /// rest.
     fn give_credit(&mut self, replicas: &mut Replicas, conn: ConnId) {
         let window = self.config.stream_credit_bytes;
         let worth = window / CATCH_UP_SHARE / 4;
@@ -191,8 +193,8 @@ impl Replication {
         Some(replicas.partitions.get(slot)?.follower()?.epoch)
     }
 
-    /// Looks up `handle` like [`Self::asked`], but also returns `None` unless this shard follows the partition in
-    /// leader epoch `epoch`.
+    /// Returns the partition of the subscription `handle` on the stream `conn`. The subscription must still be active,
+    /// and this shard must follow the partition in leader epoch `epoch`. Otherwise returns `None`.
     fn subscribed(
         &self,
         replicas: &Replicas,
@@ -265,8 +267,8 @@ impl Replication {
         }
     }
 
-    /// Reconciles the log with the leader's, and then resubscribes. The log is either truncated, or emptied and
-    /// restarted at a new offset.
+    /// Truncates or empties the follower's log so that it agrees with the leader's. Then requests records from the
+    /// leader again.
     fn truncation(&mut self, replicas: &mut Replicas, slot: Slot, truncation: Truncation) {
         let partition = &replicas.partitions[slot];
         let (end, high_watermark) = (partition.log_end(), partition.high_watermark());
@@ -313,8 +315,8 @@ impl Replication {
         true
     }
 
-    /// Empties the log and restarts it at `start`, which must be at least the log start
-    /// offset. Returns whether the log changed.
+    /// Empties the log, so that the next record gets offset `start`. That offset must not precede the log's current
+    /// first offset. Returns whether the log changed.
     fn begin_anew(&mut self, replicas: &mut Replicas, slot: Slot, start: Offset) -> bool {
         let partition = &replicas.partitions[slot];
         let (log_start, end) = (partition.log_start(), partition.log_end());
