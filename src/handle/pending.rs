@@ -135,7 +135,8 @@ pub(crate) fn block_on_for<T>(future: &mut (impl Future<Output = T> + Unpin), ti
 }
 
 fn run<T>(future: impl Future<Output = T>, until: Option<Instant>) -> Option<T> {
-    // Inside a tokio task, channels stop answering after 128 polls until the task yields, which a blocked task never does.
+    // Inside a tokio task, channels stop answering after 128 polls until the task yields, which a blocked task never
+    // does.
     let mut future = pin!(tokio::task::unconstrained(future));
     let signal = Arc::new(Signal {
         thread: std::thread::current(),

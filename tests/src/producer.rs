@@ -303,7 +303,8 @@ fn is_definite(e: PartitionError, batches: usize) -> bool {
         E::TimedOut | E::NotEnoughReplicasAfterAppend | E::NotLeader | E::NotOwned | E::StorageFailed => {
             false
         }
-        // A shard that reaches one of its limits in the middle of an append keeps the batches that it has already appended.
+        // A shard that reaches one of its limits in the middle of an append keeps the batches that it has already
+        // appended.
         E::Overloaded | E::StorageFull => batches == 1,
         _ => true,
     }

@@ -1,6 +1,7 @@
 //! `highwater topic produce`: writes the lines of standard input as records.
 //!
-//! The producer is idempotent and waits for all in-sync replicas, so a change of the leader neither loses nor repeats a line.
+//! The producer is idempotent and waits for all in-sync replicas, so a change of the leader neither loses nor repeats a
+//! line.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, IsTerminal as _, Read as _, Write, stdin};

@@ -12,7 +12,8 @@ pub(super) fn alter(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_
     let mut pack = Pack::new(Command::SetTopicConfig);
     let mut levels = Vec::new();
     for (slot, AlterConfig { resource, changes }) in resources.iter().enumerate() {
-        // Any key may be deleted. If it cannot have a value, the deletion stays out of the log, where it would be refused.
+        // Any key may be deleted. If it cannot have a value, the deletion stays out of the log, where it would be
+        // refused.
         let has_effect = |change: &&ConfigChange| {
             change.op != ConfigOp::Delete || can_be_set(resource, &change.key, basis.image)
         };

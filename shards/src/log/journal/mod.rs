@@ -7,7 +7,7 @@
 //!
 //! Appended batches gather in the open chunk. `poll_op` is the group commit point: it seals the open chunk and issues
 //! its write (`writer.rs`). Progress is counted in chunks ([`Marker`]), and `flushed <= sealed <= appended` always
-//! holds. `chunk.rs` defines the on-disk format, and `recovery.rs` replays the chunks when the shard starts.
+//! holds. `chunk.rs` defines the on-disk format, and `recovery/` replays the chunks when the shard starts.
 //!
 //! Recovery keeps a chunk as a whole or not at all. Dropping a torn chunk loses nothing that was reported flushed,
 //! since a chunk is reported only once all of it is durable.

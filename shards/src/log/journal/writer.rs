@@ -28,7 +28,7 @@
 //! # After a restart
 //!
 //! The first chunk after a restart is empty and is called the *barrier*. No other chunk is written until the barrier is
-//! durable; `recovery.rs` explains why. The barrier is deferred until the first append, so a run without appends does
+//! durable; `recovery/` explains why. The barrier is deferred until the first append, so a run without appends does
 //! not write a barrier.
 //!
 //! # Full disk
@@ -623,7 +623,7 @@ impl Writer {
         self.files.on_flushed(self.flushed);
         events.push_back(JournalEvent::Flushed { upto: Marker(self.flushed) });
         self.group = self.group.filter(|&group| group > self.flushed);
-        // The backlog ends well below the limit, so that answers do not alternate quickly between being held and released.
+        // The backlog ends well below the limit, so that it does not hold and release answers in quick turns.
         let limit = self.config.backlog_bytes_max;
         if self.over_backlog && self.unflushed_bytes <= limit - self.group_bytes().min(limit / 2) {
             self.over_backlog = false;

@@ -485,7 +485,8 @@ impl Links {
                 Closing { reason: CloseReason::FrameTooLarge, flush: false }
             }
             Broken::Tls(why) => {
-                // A failed handshake sends its alert. A plain client gets no byte: Java reads an alert as a huge length.
+                // A failed handshake sends its alert. A plain client gets no byte: Java reads an alert as a huge
+                // length.
                 let flush = conn.opening.is_some() && conn.tls.as_ref().is_some_and(|tls| tls.has_begun);
                 self.log_failure(now, slot, &why);
                 Closing { reason: CloseReason::Malformed, flush }

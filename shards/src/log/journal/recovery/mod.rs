@@ -17,9 +17,9 @@
 //! - Without a checkpoint, the log begins at the first chunk of the oldest file that is still needed. Each file header
 //!   has a field `oldest`, which names the oldest file needed when the header was written. Recovery takes the highest
 //!   value. That file must exist: no file is recycled or removed until a durable header names a later file as `oldest`.
-//! - With [`Resume::From`], the log begins at the first chunk of the file that the checkpoint references. This chunk
+//! - With `Resume::From`, the log begins at the first chunk of the file that the checkpoint references. This chunk
 //!   was durable when the checkpoint was made.
-//! - With [`Resume::Clean`], the log begins at the end position that the checkpoint recorded.
+//! - With `Resume::Clean`, the log begins at the end position that the checkpoint recorded.
 //!
 //! Files before the log's first file are *spares*. Nothing in a spare is replayed.
 //!
@@ -86,20 +86,21 @@
 //!
 //! The journal is also damaged if the file or chunk at which the checkpoint resumes is missing.
 //!
-//! With [`OnDamage::Truncate`], recovery cuts the log at the damage. The sequence numbers of the lost chunks are then
+//! With `OnDamage::Truncate`, recovery cuts the log at the damage. The sequence numbers of the lost chunks are then
 //! reused, and the checkpoint names a position that no longer exists. The `storage` module must therefore replace the
 //! checkpoint before anything new is acknowledged.
+
+mod begin;
+mod end;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::Resume;
 use super::chunk::{BadFileHeader, Body, CHUNK_BYTES_MAX, ChunkHeader, Entry, FileHeader, read_entries};
 use super::files::{Begun, FoundFiles, UNUSABLE};
 use super::{
-    CUT_SHORT, Cut, CutReason, JournalConfig, JournalEvent, JournalStart, LogPosition, OnDamage, OpCounter,
-    RecoveryReport,
+    CUT_SHORT, CutReason, JournalConfig, JournalEvent, JournalStart, LogPosition, OpCounter, RecoveryReport,
 };
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, SECTOR};
 use crate::log::{FatalReason, Lsn};
@@ -392,144 +393,6 @@ impl Recovery {
         None
     }
 
-    /// Decides where in the journal the replay begins. Runs after the journal files have been listed.
-    fn begin(&mut self) -> Result<(), FatalReason> {
-        match self.start {
-            JournalStart::Begin => self.state = State::Headers(self.files.len()),
-            JournalStart::At { resume, journal, incarnation } => {
-                self.journal = Some(journal);
-                self.incarnation_seen = incarnation;
-                match resume {
-                    Resume::From { file, sequence } => {
-                        self.last = Last { incarnation: 0, sequence: sequence.saturating_sub(1) };
-                        self.read_bytes = READ_BYTES;
-                        if !self.begin_with(file) {
-                            return self.begin_is_lost();
-                        }
-                        self.state = State::File(0);
-                    }
-                    Resume::Clean { end, sequence } => {
-                        self.last = Last { incarnation, sequence: sequence.saturating_sub(1) };
-                        self.confirmed = self.last.sequence;
-                        let is_there = self.begin_with(end.file);
-                        let is_new = end.position == 0 && self.files.is_empty();
-                        if !end.position.is_multiple_of(SECTOR as u64) || !(is_there || is_new) {
-                            return self.begin_is_lost();
-                        }
-                        // If the log ended before a file's first chunk, reading begins with that file's header.
-                        self.state = if is_new {
-                            let place = Place { index: 0, position: 0 };
-                            State::Syncing(End { place, reason: None })
-                        } else if end.position <= SECTOR as u64 {
-                            State::File(0)
-                        } else {
-                            State::Front(end)
-                        };
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Chooses `file` as the first file to replay, and sets all earlier files aside for recycling. Returns false if
-    /// `file` is missing, which the caller must handle.
-    fn begin_with(&mut self, file: FileNo) -> bool {
-        self.first = file;
-        let before = self.files.partition_point(|&(f, _)| f < file);
-        self.spares = self.files.drain(..before).collect();
-        self.files.first().is_some_and(|&(f, _)| f == file)
-    }
-
-    /// Handles a checkpoint that points to a missing part of the journal.
-    ///
-    /// If the configuration accepts data loss, nothing is replayed, and the journal continues in a new file after all
-    /// existing files. Otherwise recovery fails.
-    fn begin_is_lost(&mut self) -> Result<(), FatalReason> {
-        self.damaged = true;
-        let end = End {
-            place: Place { index: self.files.len(), position: 0 },
-            reason: Some(CutReason::FileHeader),
-        };
-        if self.config.on_damage == OnDamage::Refuse {
-            return self.judge(end);
-        }
-        self.read_bytes = READ_BYTES;
-        self.state = State::Behind(Place { index: 0, position: 0 }, end);
-        Ok(())
-    }
-
-    /// Reads the next file header, going from the last file to the first. `above` is the number of files left.
-    ///
-    /// Without a checkpoint, the replay begins at the highest `oldest` file number in these headers.
-    fn read_headers(&mut self, above: usize) -> Result<(), FatalReason> {
-        let Some(index) = above.checked_sub(1) else {
-            return self.begin_without_checkpoint();
-        };
-        if self.size(index) >= SECTOR as u64 {
-            let Some(sector) = self.bytes(Place { index, position: 0 }, SECTOR) else {
-                return Ok(());
-            };
-            let file = self.files[index].0;
-            match FileHeader::parse(&sector) {
-                Ok(header) if self.is_own(&header, index) => {
-                    self.journal = Some(header.journal);
-                    self.first = self.first.max(header.oldest.min(file));
-                }
-                Err(BadFileHeader::Version(version)) => {
-                    return Err(FatalReason::JournalFormat { file, version });
-                }
-                Ok(_) | Err(BadFileHeader::Damaged) => {}
-            }
-        }
-        self.state = State::Headers(index);
-        Ok(())
-    }
-
-    fn begin_without_checkpoint(&mut self) -> Result<(), FatalReason> {
-        let oldest_there = self.files.first().map_or(FileNo(0), |&(file, _)| file);
-        // There may be chunks even if no file header is readable.
-        let first = if self.journal.is_some() { self.first } else { oldest_there };
-        let is_there = self.begin_with(first);
-        // The indexes into `files` have changed, so the bytes in memory can no longer be found by them.
-        self.window.bytes = Bytes::new();
-        self.read_bytes = READ_BYTES;
-        if self.files.is_empty() {
-            self.state = State::Syncing(End { place: Place { index: 0, position: 0 }, reason: None });
-            return Ok(());
-        }
-        self.state = State::File(0);
-        if !is_there {
-            self.damage(FatalReason::JournalDamaged { file: first, position: 0, sequence: 0 })?;
-        }
-        Ok(())
-    }
-
-    /// After a clean stop, reads the first sequence number of the last file in use. Then skips to `end`, where the
-    /// journal stopped.
-    ///
-    /// A later checkpoint that points to this file must include that sequence number.
-    fn read_front(&mut self, end: LogPosition) -> Result<(), FatalReason> {
-        let start = Place { index: 0, position: 0 };
-        if self.size(0) < PEEK_BYTES {
-            return self.begin_is_lost();
-        }
-        let Some(bytes) = self.bytes(start, PEEK_BYTES as usize) else {
-            return Ok(());
-        };
-        let first = Place { position: SECTOR as u64, ..start };
-        let file = FileHeader::parse(&bytes).ok().filter(|h| self.is_own(h, 0));
-        let chunk = ChunkHeader::parse(&bytes[SECTOR..]).filter(|h| self.belongs_here(h, first));
-        let begun = match (file, chunk) {
-            (Some(h), _) => Begun { file: h.file, sequence: h.first, oldest: h.oldest },
-            (None, Some(h)) => Begun { file: h.file, sequence: h.sequence, oldest: FileNo(0) },
-            (None, None) => return self.begin_is_lost(),
-        };
-        self.begun.push(begun);
-        self.state = State::Chunk(Place { index: 0, position: end.position });
-        Ok(())
-    }
-
     /// Whether `header` matches this shard, this journal and the number of the file at `index`.
     fn is_own(&self, header: &FileHeader, index: usize) -> bool {
         header.file == self.files[index].0
@@ -681,113 +544,6 @@ impl Recovery {
             });
         }
         self.state = State::Chunk(Place { position: at.position + header.len() as u64, ..at });
-    }
-
-    /// Handles the end of the valid data in the current file, at `place`.
-    ///
-    /// The journal may continue in the next file, so recovery normally tries that file first. If the next file is
-    /// missing or does not continue the journal, the replay ends at `place`.
-    fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
-        let here = End { place, reason };
-        if self.report.chunks == 0
-            && let JournalStart::At { resume, .. } = self.start
-        {
-            let is_full = self.size(place.index).saturating_sub(place.position) < SECTOR as u64;
-            // If the log ended at the end of a file, the start of the next file has to be checked too.
-            let is_sure = self.tail.map_or(!is_full, |tail| tail.reason.is_none());
-            match resume {
-                Resume::From { .. } => self.damaged = true,
-                // No later incarnation has written anything.
-                Resume::Clean { .. } if reason.is_none() && is_sure => {
-                    self.state = State::Syncing(self.tail.take().unwrap_or(here));
-                    return;
-                }
-                Resume::Clean { .. } => {}
-            }
-        }
-        let next = place.index + 1;
-        let follows =
-            self.files.get(next).is_some_and(|&(file, _)| file.0 == self.files[place.index].0.0 + 1);
-        let end = match self.tail.take() {
-            None if follows => {
-                self.tail = Some(here);
-                self.state = State::File(next);
-                return;
-            }
-            None => here,
-            Some(tail) => End { place: tail.place, reason: tail.reason.or(reason) },
-        };
-        self.read_bytes = READ_BYTES;
-        self.state = State::Behind(end.place, end);
-    }
-
-    fn look_behind(&mut self, at: Place, end: End) -> Result<(), FatalReason> {
-        if at.index >= self.files.len() {
-            return self.judge(end);
-        }
-        let left = self.size(at.index).saturating_sub(at.position);
-        if left < SECTOR as u64 {
-            self.state = State::Behind(Place { index: at.index + 1, position: 0 }, end);
-            return Ok(());
-        }
-        let Some(sector) = self.bytes(at, SECTOR) else {
-            return Ok(());
-        };
-        if !is_zero(&sector) {
-            if let Some(header) = ChunkHeader::parse(&sector).filter(|h| self.belongs_here(h, at)) {
-                self.incarnation_seen = self.incarnation_seen.max(header.incarnation);
-                self.damaged |=
-                    header.incarnation >= self.last.incarnation && header.flushed > self.last.sequence;
-                self.after = Place { position: at.position + header.len() as u64, ..at };
-            }
-            if self.after.index == at.index && at.position < self.after.position {
-                self.bytes_after += SECTOR as u64;
-            }
-        }
-        self.state = State::Behind(Place { position: at.position + SECTOR as u64, ..at }, end);
-        Ok(())
-    }
-
-    /// Reports the result of the scan after the journal's valid end. Fails if flushed data was lost, unless the
-    /// configuration accepts data loss.
-    fn judge(&mut self, end: End) -> Result<(), FatalReason> {
-        let at = self.position(end.place);
-        // Any bytes after the end are reported, except zeros and leftovers. They are mostly a torn write or the middle
-        // of a leftover, but a damaged chunk whose header is lost looks the same.
-        if end.reason.is_some() || self.bytes_after > 0 || self.damaged {
-            let cut = Cut {
-                file: at.file,
-                position: at.position,
-                reason: end.reason.unwrap_or(CutReason::Missing),
-                bytes_after: self.bytes_after,
-                damaged: self.damaged,
-            };
-            tracing::warn!(shard = %self.config.shard, ?cut, "the journal ends here; what follows is a torn write or damage");
-            self.report.cut = Some(cut);
-        }
-        if self.damaged {
-            // The error names the place where the missing chunk should be.
-            let file = if self.report.chunks == 0 { self.first } else { at.file };
-            let position = if file == at.file { at.position } else { 0 };
-            let sequence = self.last.sequence + 1;
-            self.damage(FatalReason::JournalDamaged { file, position, sequence })?;
-        }
-        self.state = State::Syncing(end);
-        Ok(())
-    }
-
-    fn damage(&mut self, damage: FatalReason) -> Result<(), FatalReason> {
-        self.damaged = true;
-        match self.config.on_damage {
-            OnDamage::Refuse => return Err(damage),
-            OnDamage::Truncate => {
-                tracing::error!(
-                    %damage,
-                    "truncating at the damage and losing the records after it, as `storage.recovery: truncate` allows"
-                )
-            }
-        }
-        Ok(())
     }
 
     /// Converts a position with a file list index into a position with a file number. An index past the last file

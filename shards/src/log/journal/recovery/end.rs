@@ -1,0 +1,116 @@
+//! Finds the end of the journal's valid data, and tells a torn write from damage. The parent module has the rules.
+
+use super::{End, Place, READ_BYTES, Recovery, State, is_zero};
+use crate::log::FatalReason;
+use crate::log::disk::SECTOR;
+use crate::log::journal::chunk::ChunkHeader;
+use crate::log::journal::{Cut, CutReason, JournalStart, OnDamage, Resume};
+
+impl Recovery {
+    /// Handles the end of the valid data in the current file, at `place`.
+    ///
+    /// The journal may continue in the next file, so recovery normally tries that file first. If the next file is
+    /// missing or does not continue the journal, the replay ends at `place`.
+    pub(super) fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
+        let here = End { place, reason };
+        if self.report.chunks == 0
+            && let JournalStart::At { resume, .. } = self.start
+        {
+            let is_full = self.size(place.index).saturating_sub(place.position) < SECTOR as u64;
+            // If the log ended at the end of a file, the start of the next file has to be checked too.
+            let is_sure = self.tail.map_or(!is_full, |tail| tail.reason.is_none());
+            match resume {
+                Resume::From { .. } => self.damaged = true,
+                // No later incarnation has written anything.
+                Resume::Clean { .. } if reason.is_none() && is_sure => {
+                    self.state = State::Syncing(self.tail.take().unwrap_or(here));
+                    return;
+                }
+                Resume::Clean { .. } => {}
+            }
+        }
+        let next = place.index + 1;
+        let follows =
+            self.files.get(next).is_some_and(|&(file, _)| file.0 == self.files[place.index].0.0 + 1);
+        let end = match self.tail.take() {
+            None if follows => {
+                self.tail = Some(here);
+                self.state = State::File(next);
+                return;
+            }
+            None => here,
+            Some(tail) => End { place: tail.place, reason: tail.reason.or(reason) },
+        };
+        self.read_bytes = READ_BYTES;
+        self.state = State::Behind(end.place, end);
+    }
+
+    pub(super) fn look_behind(&mut self, at: Place, end: End) -> Result<(), FatalReason> {
+        if at.index >= self.files.len() {
+            return self.judge(end);
+        }
+        let left = self.size(at.index).saturating_sub(at.position);
+        if left < SECTOR as u64 {
+            self.state = State::Behind(Place { index: at.index + 1, position: 0 }, end);
+            return Ok(());
+        }
+        let Some(sector) = self.bytes(at, SECTOR) else {
+            return Ok(());
+        };
+        if !is_zero(&sector) {
+            if let Some(header) = ChunkHeader::parse(&sector).filter(|h| self.belongs_here(h, at)) {
+                self.incarnation_seen = self.incarnation_seen.max(header.incarnation);
+                self.damaged |=
+                    header.incarnation >= self.last.incarnation && header.flushed > self.last.sequence;
+                self.after = Place { position: at.position + header.len() as u64, ..at };
+            }
+            if self.after.index == at.index && at.position < self.after.position {
+                self.bytes_after += SECTOR as u64;
+            }
+        }
+        self.state = State::Behind(Place { position: at.position + SECTOR as u64, ..at }, end);
+        Ok(())
+    }
+
+    /// Reports the result of the scan after the journal's valid end. Fails if flushed data was lost, unless the
+    /// configuration accepts data loss.
+    pub(super) fn judge(&mut self, end: End) -> Result<(), FatalReason> {
+        let at = self.position(end.place);
+        // Any bytes after the end are reported, except zeros and leftovers. They are mostly a torn write or the middle
+        // of a leftover, but a damaged chunk whose header is lost looks the same.
+        if end.reason.is_some() || self.bytes_after > 0 || self.damaged {
+            let cut = Cut {
+                file: at.file,
+                position: at.position,
+                reason: end.reason.unwrap_or(CutReason::Missing),
+                bytes_after: self.bytes_after,
+                damaged: self.damaged,
+            };
+            tracing::warn!(shard = %self.config.shard, ?cut, "the journal ends here; what follows is a torn write or damage");
+            self.report.cut = Some(cut);
+        }
+        if self.damaged {
+            // The error names the place where the missing chunk should be.
+            let file = if self.report.chunks == 0 { self.first } else { at.file };
+            let position = if file == at.file { at.position } else { 0 };
+            let sequence = self.last.sequence + 1;
+            self.damage(FatalReason::JournalDamaged { file, position, sequence })?;
+        }
+        self.state = State::Syncing(end);
+        Ok(())
+    }
+
+    pub(super) fn damage(&mut self, damage: FatalReason) -> Result<(), FatalReason> {
+        self.damaged = true;
+        match self.config.on_damage {
+            OnDamage::Refuse => return Err(damage),
+            OnDamage::Truncate => {
+                tracing::error!(
+                    %damage,
+                    "truncating at the damage and losing the records after it, as `storage.recovery: truncate` allows"
+                )
+            }
+        }
+        Ok(())
+    }
+}
