@@ -54,9 +54,9 @@ pub struct AdminArgs {
 /// The flags for TLS, login and the context file (a file of saved connection settings).
 #[derive(Debug, Clone, Default, Args)]
 pub struct AccessArgs {
-    /// Read the addresses, TLS settings and login from a file. A plain NAME means ~/.config/highwater/NAME.yaml.
-    /// HIGHWATER_CONTEXT can also name the file. Otherwise default.yaml is used, and only then do variables such as
-    /// HIGHWATER_BOOTSTRAP or HIGHWATER_ADMIN apply, overriding the file
+    /// File with saved addresses, TLS settings and login. NAME stands for ~/.config/highwater/NAME.yaml. Without this
+    /// flag, HIGHWATER_CONTEXT names the file, or else default.yaml is used. Variables such as HIGHWATER_BOOTSTRAP and
+    /// HIGHWATER_ADMIN override the default file, but are ignored if you name a file
     #[arg(long, value_name = "NAME|FILE", help_heading = "Access")]
     context: Option<String>,
     /// Use TLS; --tls-ca and --tls-cert imply it

@@ -178,9 +178,9 @@ impl Liveness {
         }
     }
 
-    /// Removes and returns the nodes that the controller should fence next. Each node is recorded as fenced at `now`.
+    /// Takes the list of nodes to fence, and records `now` as their fencing time.
     ///
-    /// Until this call, [`Self::on_heard`] can still take a node off the list.
+    /// The list is provisional until it is taken: each call of [`Self::on_heard`] recomputes it.
     pub fn take_decided(&mut self, now: Instant) -> Vec<(NodeId, Reason)> {
         for (node, reason) in &self.decided {
             let known = self.nodes.get_mut(node).expect("who is decided on is known");

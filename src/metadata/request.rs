@@ -178,7 +178,7 @@ pub enum Reply {
     /// The election result for each partition. If the request had `partitions: None`, the list covers the partitions
     /// that needed an election. Only such a request can fail as a whole.
     ElectLeaders(Result<Elections, Refusal>),
-    /// The result is `Ok` if the cluster now has the requested feature level.
+    /// The result of setting the cluster's feature level. `Ok` means that the requested level is in effect.
     SetFeatureLevel(Result<(), Refusal>),
     /// The result of a request about transactions.
     Transaction(TxnResult),

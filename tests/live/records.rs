@@ -1,5 +1,5 @@
-//! Writes and reads record batches (format v2) without the code under test, so that tests can make
-//! each byte wrong on purpose.
+//! An encoder and decoder for Kafka record batches (format v2), independent of the code under test. Tests can
+//! therefore corrupt any byte of a batch.
 //!
 //! Layout: <https://kafka.apache.org/documentation/#recordbatch>.
 

@@ -376,9 +376,9 @@ fn trace(args: &Args) -> Option<()> {
     Some(())
 }
 
-/// Measures how long a member takes to authenticate a ping, handle the ping and sign the reply.
+/// Measures the time that a member needs to authenticate a ping, handle it and sign the reply.
 ///
-/// That time includes two MAC computations. One MAC is also timed separately, to report the time without MACs.
+/// Reports the time both with and without the two MAC computations.
 fn cost(args: &Args) -> Option<()> {
     let members = args.members.unwrap_or(1000);
     let mut world = world::World::<Ours>::joined(args.setup(args.seeds.unwrap_or(0), members, 3));
@@ -401,6 +401,7 @@ fn cost(args: &Args) -> Option<()> {
             assert_eq!(copy, *bytes, "the same key");
             times.push(time);
             macs.push(mac);
+            // The time without MACs is an estimate, based on one MAC that was timed separately.
             rest.push(time.saturating_sub(mac * 2));
         }
     }

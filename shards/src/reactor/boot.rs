@@ -107,10 +107,9 @@ impl Executors {
 /// An address on which a shard accepts connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Listen {
-    /// An address that several shards share (SO_REUSEPORT). The kernel spreads connections over these shards.
+    /// An address on which several shards listen (SO_REUSEPORT). The kernel spreads connections over these shards.
     ///
-    /// Each entry with port 0 in a shard's list gets its own free port. The corresponding entries of the other shards
-    /// share that port.
+    /// Port 0 picks a free port for the shards to share. If each shard lists `127.0.0.1:0` twice, they share two ports.
     Shared(SocketAddr),
     /// An address that only this shard uses. With port 0, the shard gets a free port of its own.
     Own(SocketAddr),

@@ -45,7 +45,7 @@ pub struct AddPartitionsArgs {
     /// Names of the topics
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// Number of partitions that each topic has afterwards
+    /// New partition count of each topic, including its existing partitions
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(2..))]
     total: i32,
     #[command(flatten)]

@@ -153,8 +153,8 @@ pub struct Control {
     stop_wait: Duration,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
-    /// Requests numbered below this value may be answered from the local metadata, `image`. It includes everything that
-    /// was committed before those requests arrived.
+    /// The local metadata (`image`) is fresh enough to answer requests numbered below this value. Every change
+    /// committed before those requests arrived has been applied.
     barrier: RequestNo,
     /// Requests waiting to be proposed in the next metadata log entry.
     queue: VecDeque<RequestNo>,
@@ -212,8 +212,8 @@ enum Phase {
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// Partitions that the shard recovered from its journal. `Some` only from the end of recovery until the node first
-    /// assigns partitions to its shards.
+    /// Partitions that the shard found in its journal at startup. `None` until the shard finishes recovery. Reset to
+    /// `None` when the node first assigns partitions to shards.
     recovered: Option<Vec<PartitionId>>,
     applied: Revision,
     stopped: bool,
@@ -712,10 +712,10 @@ impl Control {
         }
     }
 
-    /// Whether a request's reply may be sent, which requires every shard to have applied metadata `revision`.
+    /// Whether all shards have applied metadata `revision`, so that the reply to request `no` may be sent.
     ///
-    /// The shard that forwarded the request need not be waited for. It handles messages in order, and the metadata is
-    /// sent to it before the reply.
+    /// The shard that forwarded the request is exempt. That shard receives the metadata before the reply, and handles
+    /// them in order.
     fn is_known(&self, revision: Revision, no: RequestNo) -> bool {
         let own = match self.requests.get(&no).map(|asked| asked.asker) {
             Some(Asker::Session { shard, .. }) => Some(shard),

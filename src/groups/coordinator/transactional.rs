@@ -59,10 +59,10 @@ impl Coordinator {
         }
     }
 
-    /// Appends a transaction's commit or abort marker to a partition of `__consumer_offsets`. Fails unless this node
-    /// leads the partition in the given leader epoch.
+    /// Ends a transaction by appending a commit or abort marker to partition `index` of `__consumer_offsets`.
     ///
-    /// The reply is [`GroupReply::CommitOffsets`], sent once the marker has taken effect.
+    /// Replies with [`GroupReply::CommitOffsets`] once the marker takes effect. The reply is an error unless this node
+    /// is the partition's leader at `epoch`.
     pub fn end_transaction(&mut self, ask: AskId, index: PartitionIndex, epoch: LeaderEpoch, ending: Ending) {
         match self.slots.get_mut(&index).filter(|slot| slot.epoch == epoch && slot.is_ready()) {
             Some(slot) => {

@@ -63,8 +63,8 @@ struct Entry {
     /// The value of `version` at the transaction's last state transition. Commit or abort markers wait until this
     /// version is stored in `__transaction_state`.
     entered: u64,
-    /// Replies that wait for a write to `__transaction_state`. Each reply is sent once `stored` reaches the reply's
-    /// `u64`.
+    /// Replies that are held back until a state change is written to `__transaction_state`. The `u64` is the `version`
+    /// that must be written first.
     held: VecDeque<(u64, AskId, TxnResult)>,
     /// Requests that arrived while the transaction was committing or aborting. They run once it completes, which spares
     /// the client a retry backoff.

@@ -14,11 +14,10 @@ use std::time::Duration;
 
 use highwater_shards::time::Instant;
 
-/// Number of buckets in the hash table of quota accounts. An account tracks the usage of all clients that share a
-/// quota.
+/// Number of buckets in the hash table that tracks quota usage.
 ///
-/// Each bucket holds up to [`WAYS`] accounts. If a bucket is full, a new account's usage is added to the bucket's first
-/// account.
+/// A bucket has [`WAYS`] entries. Clients that share a quota share an entry. Clients that find their bucket full are
+/// charged to its first entry.
 const BUCKETS: usize = 8192;
 const WAYS: usize = 8;
 /// The burst allowance. An idle client saves up unused quota for at most this long, and can then spend it without being

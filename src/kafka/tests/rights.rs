@@ -358,8 +358,9 @@ fn one<T: Default>() -> [T; 1] {
     [T::default()]
 }
 
-/// Calls `check` twice: for the cluster's settings and for a topic's settings. `check` receives the config resource's
-/// type, its name, and the ACL resource on which the client needs rights.
+/// Runs `check` on the cluster's config, then on a topic's config.
+///
+/// The arguments of `check` are Kafka's resource type, the resource name, and the ACL resource that guards the config.
 fn of_settings(check: impl Fn(i8, &str, Resource<'static>) -> ApiKey) -> ApiKey {
     check(4, "", CLUSTER);
     check(2, "events", EVENTS)

@@ -62,8 +62,8 @@ pub enum DecodeKind {
     /// A string is longer than the protocol allows.
     #[error("a string has more than 32,767 bytes")]
     LongString,
-    /// A topic name is too long. Handling a request copies the name once for each partition listed, so long names would
-    /// use too much memory.
+    /// A topic name is too long. The limit bounds memory use, because the name is copied for each of the topic's
+    /// partitions in the request.
     #[error("a topic name has more than 249 bytes")]
     LongTopicName,
     /// A request lists the same group, partition or transactional id too often. Answering every repeat could make the

@@ -18,8 +18,9 @@ pub const PROOF_LEN: usize = 32;
 /// Length of the acceptor's last message (the verdict), in bytes. The message holds a status byte (0 or a refusal
 /// reason), three zero bytes and the acceptor's proof.
 pub const VERDICT_LEN: usize = CODE_LEN + PROOF_LEN;
-/// Length of the dialer's last message, in bytes. The message holds a status byte (0 or a refusal reason), three zero
-/// bytes and an authentication tag.
+/// Length in bytes of the last handshake message from the node that opened the connection.
+///
+/// Layout: a status byte (0 to accept, or a refusal reason), three zero bytes, an authentication tag.
 pub const OPEN_LEN: usize = CODE_LEN + TAG_LEN;
 const CODE_LEN: usize = 4;
 const WELCOME: u8 = 0;

@@ -1,14 +1,13 @@
-//! Anti-entropy: compares the local member table with those of peers, page by page, until they agree.
+//! Anti-entropy: repairs differences between the local member table and a peer's. This module does no I/O.
 //!
-//! This module does no I/O. Every ping and ack carries a hash of the sender's table. If the receiver's hash differs,
-//! the two members reconcile their tables:
+//! Every ping and ack carries a hash of the sender's table. A receiver with a different hash starts an exchange:
 //!
-//! - The initiator divides its table into 64 buckets and sends the hash of each.
-//! - The peer replies with pages that list its members in the buckets that differ.
-//! - The initiator requests the records that it lacks, and sends the records that the peer lacks.
+//! - The initiator splits its table into 64 buckets and sends a hash of each bucket.
+//! - The peer lists its live members in the buckets that differ. Each datagram of this list is a *page*.
+//! - The initiator requests the member records that it lacks, and sends the records that the peer lacks.
 //!
-//! Deaths are not sent to the peer. Suppose that the peer lists member A, which the initiator considers dead. The
-//! initiator then notifies A directly, so that A can refute its death.
+//! The exchange does not spread deaths. If the peer lists a member that the initiator considers dead, the initiator
+//! tells only that member. The member can then refute its death.
 
 use std::time::Duration;
 

@@ -34,7 +34,8 @@ struct Log {
     places: BTreeMap<u64, Place>,
     /// The node has promised to keep all batches that begin below this offset for ever.
     firm_end: u64,
-    /// `(run, offset)`: all batches below the offset are known to have survived into that run of the node's process.
+    /// How much of the log is known to have survived a restart. For example, `(3, 100)` means that all batches below
+    /// offset 100 were still present after the node's boot number 3.
     confirmed: (Boot, u64),
 }
 

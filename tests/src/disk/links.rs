@@ -10,8 +10,9 @@ use super::sectors::Shared;
 use super::{InFlight, SimDisk};
 
 impl SimDisk {
-    /// Finds the segments that are hard links to the journal file `file`.
-    /// Returns, for each link, the number that the journal file had when linked. Reusing a file changes its number.
+    /// Returns one journal file number for each segment that is a hard link to `file`.
+    ///
+    /// Recycling renumbers a journal file. Each result is the number that `file` had when the link was made.
     fn links_of(&self, file: &Shared) -> Vec<FileNo> {
         if Rc::strong_count(file) == 1 {
             return Vec::new();

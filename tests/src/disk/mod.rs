@@ -165,8 +165,9 @@ pub struct SimDisk {
     /// A file leaves this set when its segment is removed and the journal reuses the file.
     adopted: BTreeSet<FileNo>,
     /// Whether a bit flip was injected into a journal file.
-    /// If so, the disk permits writes to journal files that were hard-linked as segments before the last restart.
-    /// The reason is that recovery may then continue the journal in the unused end of such a file.
+    ///
+    /// After such damage, recovery may resume writing in the unused end of a file that is hard-linked as a segment.
+    /// The disk therefore allows writes to files that were linked before the last restart.
     is_rotten: bool,
     /// Removed journal files, each with the number of the change that removed
     /// it. Until their folder is synced, a power loss may restore them.

@@ -20,11 +20,10 @@ pub(super) use views::{Progress, Views};
 
 use super::disk::{ADOPTED, FileNo};
 
-/// Computes the fingerprint of a write-ahead log file that serves as a segment. The segment's name stores the
-/// fingerprint in place of a compaction generation.
+/// Returns the generation number in the name of a segment that is a hard link to a journal file.
 ///
-/// The fingerprint is a CRC of the three arguments, with the top bit set. Each write's header repeats these arguments,
-/// so a reader can reject data that belongs to another file.
+/// The number does not count compactions. It identifies the journal file: a CRC of the arguments, with the top bit set.
+/// Every write to the file has the same three values in its header, so readers can reject another file's data.
 pub(super) fn generation(journal: u64, incarnation: u64, file: FileNo) -> u32 {
     let origin = [journal, incarnation, file.0].map(u64::to_be_bytes);
     ADOPTED | crc_fast::crc32_iscsi(origin.as_flattened())

@@ -51,7 +51,7 @@ struct ViewRead {
     op: OpNo,
     name: SegmentName,
     is_index: bool,
-    /// The next byte position to read, in the segment as readers see it. Never exceeds `end`.
+    /// Position of the next byte to read. It refers to the virtual segment file, not the file on disk. At most `end`.
     position: u64,
     end: u64,
     parts: Vec<Bytes>,

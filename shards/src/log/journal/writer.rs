@@ -121,8 +121,8 @@ pub(super) struct Writer {
     over_backlog: bool,
     refused_as_full: bool,
     stop: Stop,
-    /// Whether the newest entries still lack on-disk proof that they were flushed. The header of a later journal write
-    /// supplies that proof, which lets recovery tell corruption from a torn write.
+    /// Whether the newest entries still need a later journal write, whose header records that they were flushed.
+    /// Without that record, recovery would mistake corruption of these entries for a torn write.
     unconfirmed: bool,
     /// Whether the *barrier*, an empty first write after recovery, still has to be created. The barrier carries this
     /// run's number, so a later replay rejects any stale data from older runs that follows the barrier.

@@ -665,9 +665,9 @@ impl Reader {
         self.pace.on_written(now);
     }
 
-    /// Tells the reader whether the shard is behind in copying batches from the journal to the segments.
+    /// Sets whether the shard has fallen behind in copying batches from the journal to the segments.
     ///
-    /// While the shard is behind, the reader throttles large, non-urgent reads as far as its configuration allows.
+    /// While the shard is behind, the pause between large, non-urgent reads rises to its configured maximum.
     pub fn note_behind(&mut self, is_behind: bool) {
         self.pace.note_behind(is_behind);
     }

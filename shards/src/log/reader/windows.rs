@@ -20,7 +20,7 @@ use crate::ids::PartitionId;
 const CHARGE_MIN: usize = 4096;
 /// One log may use `1 / LOG_SHARE` of the cache's memory, or enough for two full-size disk reads if that is more.
 const LOG_SHARE: usize = 8;
-/// Number of cache accesses for which unused prefetched data is protected from eviction.
+/// How long prefetched data is safe from eviction while it awaits its first read. Measured in cache accesses.
 const UNREAD_KEPT_USES: u64 = 1024;
 
 /// The key of a cache entry: the segment, and the byte position in its file at which the entry's data begins.

@@ -30,8 +30,8 @@ pub(super) struct Log {
     /// Position of the log's last journal entry. For a log without entries, this is where the journal ended when the
     /// log was created.
     pub last: Lsn,
-    /// Journal position of the latest entry that discarded the log's newest records. Such an entry truncates the log,
-    /// deletes the log, or moves the log start offset past the log end.
+    /// Journal position of the last entry that cut records off the end of the log. Truncating the log, deleting it and
+    /// advancing `start` past `end` all count as cuts.
     pub cut: Lsn,
     /// The newest batches, kept in memory. They have no gaps and extend to the log end offset. They include every batch
     /// that is not yet written to a segment.

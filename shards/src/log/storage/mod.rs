@@ -176,7 +176,7 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stop {
     No,
-    /// The first step of a shutdown: appending any log deletions that the journal had no room for earlier.
+    /// Shutdown has begun. Log deletions that did not fit into the journal earlier are being appended.
     Dropping,
     /// The journal is being flushed.
     Flushing,
@@ -227,7 +227,7 @@ enum UnderWay {
 const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
 /// Maximum throttle time for producers.
 const THROTTLE_MAX: Duration = Duration::from_secs(1);
-/// Maximum sleep while waiting for a wall-clock deadline, since the clock may be set forward meanwhile.
+/// Longest sleep before the wall clock is checked again. A forward jump of the clock can make a deadline due early.
 const WALL_CLOCK_TRUSTED: Duration = Duration::from_secs(60);
 
 fn whole_ms(now: Instant) -> i64 {

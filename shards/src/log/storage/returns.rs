@@ -1,10 +1,13 @@
-//! Recycles the files of deleted segments as journal files, because overwriting is faster than allocating new blocks.
+//! Recycles deleted segment files as journal files, because overwriting a file is faster than allocating new blocks.
 //!
-//! Only a segment that began as a hard link to a journal file qualifies. Its file is unlinked instead if:
+//! A deleted segment's file is unlinked unless all of these hold:
 //!
-//! - The file's header does not identify this shard's journal.
-//! - The journal needs no spare file.
-//! - Another segment still links to the file. Deletions run one at a time, so the last segment can recycle the file.
+//! - The segment was created as a hard link to a journal file.
+//! - The file's header names this shard's journal.
+//! - The journal needs a spare file.
+//! - No other segment links to the file.
+//!
+//! Deletions run one at a time. If several segments share a file, the last deletion can therefore recycle the file.
 
 use super::{Storage, UnderWay};
 use crate::log::Slot;

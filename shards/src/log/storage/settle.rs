@@ -414,11 +414,10 @@ impl Storage {
         self.seek_on(slot);
     }
 
-    /// Truncates a segment after the scan has found where to cut, and removes all later segments.
+    /// Truncates `segment` to `position` bytes and removes all later segments. The segment's end offset becomes
+    /// `segment_end`.
     ///
-    /// - `segment`: the segment's metadata before the cut.
-    /// - `position`: the segment's size after the cut, in bytes.
-    /// - `segment_end`: the segment's end offset after the cut.
+    /// Call this once the scan of the segment has found the truncation point.
     fn cut_segment(&mut self, slot: Slot, position: u64, segment: SegmentMeta, segment_end: Offset) {
         let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
         let Seek { lsn, end, at, mut index, .. } = *seek;

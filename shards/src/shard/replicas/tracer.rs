@@ -29,7 +29,9 @@ pub struct Tracer {
     /// include the time spent in that queue.
     dequeued: Option<(ReplyTo, Instant)>,
     running: Option<Running>,
-    /// Finished traces with their end times. There are at most `2 * WINDOW / INTERVAL + 1`.
+    /// Finished traces, each with the time at which it finished.
+    ///
+    /// Sampling and expiry limit the queue's length to `2 * WINDOW / INTERVAL + 1`.
     finished: VecDeque<(Instant, Trace)>,
 }
 

@@ -51,7 +51,7 @@ pub(super) struct Outflow {
     ready: VecDeque<Handle>,
     /// Subscriptions that have records to send to followers outside the ISR.
     behind: VecDeque<Handle>,
-    /// The last time that a follower outside the ISR had its turn to be sent records.
+    /// When this connection last served a follower outside the ISR. Used to throttle catch-up traffic.
     caught_up_at: Instant,
     /// The unacknowledged bytes sent to followers outside the ISR, summed over all partitions on this connection.
     catching_up: usize,

@@ -23,8 +23,7 @@ pub struct Answers {
     unflushed: VecDeque<(u64, Instant)>,
     /// The append time of each batch whose acknowledgement is delayed because the log has too many unflushed bytes.
     held: Vec<Instant>,
-    /// The latest time at which a disk fault was active.
-    /// Waiting before this time does not count toward the acknowledgement deadline.
+    /// When a disk fault was last active. A fault may delay acknowledgements, so their timeout restarts at this time.
     faulty_until: Instant,
 }
 

@@ -6,7 +6,7 @@ use crate::log::disk::{DiskOp, FileName};
 use crate::log::journal::{AppendRefused, Urgency};
 use crate::log::storage::{Start, StorageConfig};
 
-/// Drops partition 0 and shuts the storage down. The drop is recorded in the checkpoint, but not in the journal.
+/// Deletes partition 0 while the journal is full, then stops the storage. Only the checkpoint records the deletion.
 fn stopped_with_an_untold_drop(seed: u64) -> Rig {
     // The limit is high, so that no checkpoint is made on the full disk.
     let mut rig = Rig::with(StorageConfig { checkpoint_bytes: 1 << 20, ..small_config() }, seed);

@@ -109,8 +109,9 @@ fn crash_at_each_operation_of_a_short_history_loses_nothing_that_was_flushed() {
     }
 }
 
-/// Appends batches without letting any journal write complete, then crashes and checks the recovery. If `trusts` is
-/// true, the test injects a deliberate bug: appended entries are treated as flushed.
+/// Checks recovery from a crash that happens while journal writes are still pending.
+///
+/// Setting `trusts` injects a bug that the check must catch: the storage treats unflushed entries as flushed.
 fn life_without_flushes(trusts: bool) {
     let mut rig = Rig::started(13);
     rig.append(0, 3000, Urgency::Sync).unwrap();
