@@ -233,6 +233,8 @@ impl Storage {
         let Pending { slot, tries, .. } = pending;
         let again = match result {
             Ok(ReadOutput { batches, .. }) if !batches.is_empty() => Err(Ok(batches.into_iter().next())),
+            // One job scans only a few segments, so it may end before `searched`.
+            Ok(ReadOutput { next, .. }) if next > find.from => Ok((Find { from: next, ..find }, tries)),
             // No batch up to `searched` matches. The search continues there,
             // because the next batches may have left memory meanwhile.
             Ok(_) => Ok((Find { from: find.searched, ..find }, tries)),

@@ -109,6 +109,31 @@ fn records_of_batches_without_a_largest_timestamp_are_found_wherever_they_lie() 
 }
 
 #[test]
+fn a_search_goes_on_past_many_segments_whose_newest_record_was_truncated() {
+    let mut config = small_config();
+    config.tail_bytes_max = 0;
+    let mut rig = Rig::with(config, 3);
+    rig.recover();
+    // A segment keeps its largest timestamp when the batch with that timestamp is truncated.
+    for end in 1..=30 {
+        for timestamp_ms in [1_000, 9_000] {
+            rig.append_batch(0, &large(timestamp_ms).build(), Urgency::Sync).unwrap();
+            rig.rest();
+        }
+        rig.truncate(0, Offset(end));
+        rig.rest();
+    }
+    for timestamp_ms in [5_000, 6_000] {
+        rig.append_batch(0, &large(timestamp_ms).build(), Urgency::Sync).unwrap();
+        rig.rest();
+    }
+    let slot = rig.storage.slot(partition(0)).unwrap();
+    let found = find(&mut rig, slot, 5_000).expect("it is there");
+    assert_eq!(crate::batch::parse_header(&found).unwrap().base(), Some(Offset(30)));
+    assert_eq!(find(&mut rig, slot, 6_001), None);
+}
+
+#[test]
 fn timestamps_from_the_far_future_and_missing_ones_age_by_arrival() {
     for missing in [false, true] {
         let mut rig = retaining(3);
