@@ -79,10 +79,7 @@ fn step_holds(id: PartitionId, old: &PartitionState, new: &PartitionState, image
     }
     let is_done = !old.adding.is_empty() && new.adding.is_empty() && new.replicas.len() < old.replicas.len();
     let went = old.removing.iter().any(|node| !new.replicas.contains(node));
-    let joined = old
-        .adding
-        .iter()
-        .all(|node| !new.replicas.contains(node) || new.isr.contains(node) || !new.isr.is_empty());
+    let joined = old.adding.iter().all(|node| !new.replicas.contains(node) || new.isr.contains(node));
     if is_done && went && !joined {
         return wrong("gave replicas away before others were in sync");
     }
