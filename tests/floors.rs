@@ -449,9 +449,12 @@ fn modules_import_lower_floors_and_their_own_folder_only() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
+/// The modules that each module imports.
+type Imports = BTreeMap<Segments, BTreeSet<Segments>>;
+
 /// Returns the modules that each module of a package imports. Parents and children of a module are
 /// left out, and so are tests.
-fn imports(package: &Package) -> BTreeMap<Segments, BTreeSet<Segments>> {
+fn imports(package: &Package) -> Imports {
     let root = Path::new(ROOT).join(package.sources);
     let files = sources(&root);
     let module = |file: &PathBuf| module_of(file.strip_prefix(&root).unwrap());
@@ -460,6 +463,8 @@ fn imports(package: &Package) -> BTreeMap<Segments, BTreeSet<Segments>> {
     let mut found = BTreeMap::new();
     for file in files.iter().filter(|file| !is_test(&module(file))) {
         let (own, source) = (module(file), fs::read_to_string(file).unwrap());
+        // A hidden re-export only keeps a released path alive, so it does not count as an import.
+        let source = source.replace("#[doc(hidden)]\npub use ", "// ");
         let inside = paths(&tokens(&source)).into_iter().filter(|(inline, _)| !is_test(inline));
         let targets = inside.filter_map(|(inline, path)| {
             let (is_inside, mut target) = resolve(package, &[&own[..], &inline].concat(), &path)?;
@@ -474,7 +479,7 @@ fn imports(package: &Package) -> BTreeMap<Segments, BTreeSet<Segments>> {
 }
 
 /// Returns the modules of an import circle, if there is one. The first module is named again at the end.
-fn circle(imports: &BTreeMap<Segments, BTreeSet<Segments>>) -> Option<Vec<String>> {
+fn circle(imports: &Imports) -> Option<Vec<String>> {
     // A module is in no circle if it imports none of the modules that are left, or if none of them imports it.
     let mut left = imports.clone();
     loop {
@@ -499,23 +504,45 @@ fn circle(imports: &BTreeMap<Segments, BTreeSet<Segments>>) -> Option<Vec<String
     Some(way[from..].iter().map(|module| module.join("::")).collect())
 }
 
+/// Turns each import into one between two siblings: `a::b::c` imports `a::d::e` becomes `a::b` imports `a::d`. This
+/// reveals circles between folders, in which each direction has other files.
+fn between_siblings(imports: &Imports) -> Imports {
+    let mut lifted = Imports::new();
+    for (own, targets) in imports {
+        for target in targets {
+            let shared = own.iter().zip(target).take_while(|(a, b)| a == b).count();
+            lifted.entry(own[..=shared].to_vec()).or_default().insert(target[..=shared].to_vec());
+        }
+    }
+    lifted
+}
+
+#[test]
+fn no_file_lies_beside_a_folder_of_its_name() {
+    let mut beside = sources(Path::new(ROOT));
+    beside.retain(|file| file.with_extension("").is_dir());
+    assert!(beside.is_empty(), "move each into its folder as mod.rs: {beside:?}");
+}
+
 #[test]
 fn modules_do_not_import_each_other_in_circles() {
     for package in &PACKAGES {
-        let circle = circle(&imports(package));
+        let circle = circle(&between_siblings(&imports(package)));
         assert_eq!(circle, None, "{}: give what they share a module of its own", package.sources);
     }
 }
 
 #[test]
 fn a_circle_is_found() {
-    let name = |name: &str| vec![name.to_owned()];
-    let graph = |edges: &[(&str, &str)]| -> BTreeMap<Segments, BTreeSet<Segments>> {
+    let name = |name: &str| -> Segments { name.split("::").map(String::from).collect() };
+    let graph = |edges: &[(&str, &str)]| -> Imports {
         edges.iter().map(|(from, to)| (name(from), [name(to)].into())).collect()
     };
     assert_eq!(circle(&graph(&[("a", "b"), ("b", "c"), ("c", "d")])), None);
     let found = circle(&graph(&[("a", "b"), ("b", "c"), ("c", "b"), ("d", "a")])).unwrap();
     assert_eq!(found, ["b", "c", "b"]);
+    let folders = graph(&[("a::x", "b::x"), ("b::y", "a::y")]);
+    assert_eq!(circle(&between_siblings(&folders)).unwrap(), ["a", "b", "a"]);
 }
 
 #[test]

@@ -179,6 +179,16 @@ impl fmt::Display for PartitionId {
     }
 }
 
+/// A producer id with a producer epoch.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Producer {
+    /// The id that the producer received from InitProducerId.
+    pub id: ProducerId,
+    /// The producer epoch. A newer epoch fences all older epochs of the same id.
+    pub epoch: ProducerEpoch,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -24,9 +24,9 @@ use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 use super::limits::ENTRY_PARTITIONS_MAX;
 use super::plan::Site;
 use highwater_metadata::command::{Command, NewReplicas, ReassignTopic};
-use highwater_metadata::groups::slots::{REPLICAS, is_internal};
 use highwater_metadata::image::{DiskId, Image, NodeInfo, PartitionState, Topic};
 use highwater_metadata::placement::{Placed, Placement};
+use highwater_metadata::slots::{REPLICAS, is_internal};
 
 /// Placeholder node ids for a partition's missing replicas.
 const NOBODY: [NodeId; REPLICAS] = [NodeId(u32::MAX), NodeId(u32::MAX - 1), NodeId(u32::MAX - 2)];
@@ -149,8 +149,8 @@ impl Refill {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use highwater_metadata::groups::slots::OFFSETS_TOPIC;
     use highwater_metadata::image::FeatureLevel;
+    use highwater_metadata::slots::OFFSETS_TOPIC;
 
     fn ids(ids: &[u32]) -> Vec<NodeId> {
         ids.iter().map(|id| NodeId(*id)).collect()

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use highwater_shards::time::Instant;
 
+use super::consumer::convert;
 use super::subscription::Subscription;
-use super::{AskId, Cx, classic, consumer, convert};
+use super::{AskId, Cx, classic, consumer};
 use highwater_metadata::groups::request::{
     Caller, CommitOffsets, ConsumerHeartbeat, Described, DescribedConsumers, GroupError, GroupReply, Join,
     Leaving, Sync,

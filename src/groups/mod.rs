@@ -5,14 +5,13 @@
 //!
 //! - [`coordinator`] manages this node's groups. Read it first.
 //! - `group.rs` implements a single group.
-//! - `classic.rs` and `consumer/` implement the two group protocols. `convert.rs` converts a group between them.
+//! - `classic.rs` and `consumer/` implement the two group protocols. `consumer/convert.rs` converts between them.
 //! - `slot.rs` reads and appends a slot's offset records. `offsets.rs` defines their format.
 //! - [`highwater_metadata::groups`] defines the group state in the cluster metadata.
 //! - [`transactions`] is the transaction coordinator. Its slots are the partitions of `__transaction_state`.
 
 mod classic;
 mod consumer;
-mod convert;
 pub mod coordinator;
 mod group;
 mod known;

@@ -15,9 +15,9 @@ use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
-use highwater_metadata::groups::slots::{OFFSETS_TOPIC, Slot, TRANSACTIONS_TOPIC, new_internal_topic};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{NewTopic, Request};
+use highwater_metadata::slots::{OFFSETS_TOPIC, Slot, TRANSACTIONS_TOPIC, new_internal_topic};
 
 /// The FindCoordinator key type that asks for a group's coordinator.
 const KEY_GROUP: i8 = 0;

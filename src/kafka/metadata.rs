@@ -24,9 +24,9 @@ use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
-use highwater_metadata::groups::slots::{is_internal, new_internal_topic};
 use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::request::{NewTopic, Refusal, Reply};
+use highwater_metadata::slots::{is_internal, new_internal_topic};
 use highwater_metadata::topic_name;
 
 pub(super) fn api_versions(image: &Image, header: &Header, r: &mut Reader<'_>) -> Result<Parts, DecodeError> {

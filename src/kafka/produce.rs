@@ -21,7 +21,7 @@ use super::route::{TopicKey, read_topic, route, topic_size_min};
 use super::security::{Operation, Resource};
 use super::transactions::for_version;
 use super::wire::{DecodeError, Reader};
-use highwater_metadata::groups::slots::is_internal;
+use highwater_metadata::slots::is_internal;
 
 /// The state of one Produce request, from its arrival to its response.
 #[derive(Debug)]

@@ -8,8 +8,8 @@
 
 use std::collections::BTreeSet;
 
-use highwater_metadata::groups::slots::is_internal;
 use highwater_metadata::image::{Image, PartitionState};
+use highwater_metadata::slots::is_internal;
 use highwater_metadata::topic_name;
 
 use super::errors::ErrorCode;

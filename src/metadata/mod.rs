@@ -19,6 +19,7 @@ pub mod placement;
 pub mod quotas;
 pub mod request;
 pub mod security;
+pub mod slots;
 pub mod snapshot;
 pub mod topic_config;
 pub mod topic_name;

@@ -104,8 +104,8 @@ mod tests {
         let tags = [(1, 1), (1, 1), (1, 2), (1, 1), (2, 1), (1, 3), (2, 2)];
         let effects: Vec<bool> = (0..)
             .zip(tags)
-            .map(|(index, (life, sequence))| {
-                matches!(machine.apply(&entry(index, life, sequence)), Applied::Change { .. })
+            .map(|(index, (incarnation, sequence))| {
+                matches!(machine.apply(&entry(index, incarnation, sequence)), Applied::Change { .. })
             })
             .collect();
         assert_eq!(effects, [true, false, true, false, true, false, true]);

@@ -381,8 +381,8 @@ impl Raft {
         let openraft = config.openraft().map_err(|error| RaftError::Config(error.to_string()))?;
         let Storage { folder, log, machine, snapshot } = storage;
         let counters = Counters::default();
-        let life = OwnIncarnation::new(config.node, config.incarnation.0, config.seed);
-        life.check_all(&machine)?;
+        let incarnation = OwnIncarnation::new(config.node, config.incarnation.0, config.seed);
+        incarnation.check_all(&machine)?;
         let log = log
             .start(counters.clone(), |writer| workers.start_log(writer))
             .map_err(|error| RaftError::Thread(error.to_string()))?;
@@ -396,7 +396,7 @@ impl Raft {
             owner.clone(),
             counters.clone(),
             machine,
-            life,
+            incarnation,
             current,
         );
         let shared = Rc::new(shared);

@@ -140,15 +140,15 @@ mod tests {
 
     #[test]
     fn proposals_of_lives_that_the_data_directory_lacks_are_known() {
-        let life = OwnIncarnation::new(NodeId(1), 7, 5 << 32);
-        let own = life.next();
+        let incarnation = OwnIncarnation::new(NodeId(1), 7, 5 << 32);
+        let own = incarnation.next();
         let tag = |node, incarnation, sequence| Some(Tag { node: NodeId(node), incarnation, sequence });
         assert_eq!(own.sequence, 6);
         for known in [None, Some(own), tag(1, 6, 900), tag(2, 8, 1)] {
-            assert!(life.check(known).is_ok(), "{known:?}");
+            assert!(incarnation.check(known).is_ok(), "{known:?}");
         }
         for missing in [tag(1, 7, 5), tag(1, 7, 7), tag(1, 8, 6)] {
-            assert!(life.check(missing).is_err(), "{missing:?}");
+            assert!(incarnation.check(missing).is_err(), "{missing:?}");
         }
     }
 

@@ -67,7 +67,7 @@ enum Attempt {
 impl<N: Network> Proposer<N> {
     pub async fn run(self, mut asks: mpsc::Receiver<Ask>) {
         while let Some(ask) = asks.recv().await {
-            let tag = self.shared.life.next();
+            let tag = self.shared.incarnation.next();
             *self.shared.own.borrow_mut() = Some(Own { tag, proposal: ask.proposal, since: ask.since });
             self.settle(tag, ask).await;
         }

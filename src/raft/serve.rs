@@ -190,7 +190,7 @@ impl Server {
         }
         let (has, had) = (last.map_or(0, |last| last + 1), told.acknowledged.index + 1);
         let evidence = format!("it has {has} entries of the metadata log, but had acknowledged {had}");
-        self.shared.refuse(self.shared.life.older(&evidence)).await;
+        self.shared.refuse(self.shared.incarnation.older(&evidence)).await;
     }
 
     async fn on_chunk(&self, from: NodeId, chunk: Chunk) -> ChunkAnswer {

@@ -42,7 +42,7 @@ pub(super) struct Shared {
     pub owner: Owner,
     pub counters: Counters,
     pub machine: RefCell<Machine>,
-    pub life: OwnIncarnation,
+    pub incarnation: OwnIncarnation,
     /// This node's proposal in flight.
     pub own: RefCell<Option<Own>>,
     /// Signals that the proposal in `own` was applied.
@@ -84,7 +84,7 @@ impl Shared {
         owner: Owner,
         counters: Counters,
         machine: Machine,
-        life: OwnIncarnation,
+        incarnation: OwnIncarnation,
         current: Option<WholeSnapshot>,
     ) -> Self {
         Self {
@@ -93,7 +93,7 @@ impl Shared {
             owner,
             counters,
             machine: RefCell::new(machine),
-            life,
+            incarnation,
             own: RefCell::new(None),
             own_applied: Notify::new(),
             snapshot_due: Notify::new(),
@@ -159,7 +159,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 Applied::Nothing => {}
                 Applied::Duplicate => duplicates += 1,
                 Applied::Change { revision, tag, entry } => {
-                    if let Err(error) = self.shared.life.check(tag) {
+                    if let Err(error) = self.shared.incarnation.check(tag) {
                         return Err(self.shared.refuse(error).await);
                     }
                     let proposal = self.shared.take_own(tag);
@@ -201,7 +201,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if machine.meta() != *meta {
             return Err(io::Error::other("a snapshot covers another part of the log than announced"));
         }
-        if let Err(error) = self.shared.life.check_all(&machine) {
+        if let Err(error) = self.shared.incarnation.check_all(&machine) {
             return Err(self.shared.refuse(error).await);
         }
         {

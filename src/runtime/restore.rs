@@ -16,7 +16,6 @@ use tokio::sync::mpsc;
 
 use super::{Command, ask};
 use crate::control::PARTITIONS_PER_REQUEST_MAX;
-use crate::metadata::groups::slots::is_internal;
 use crate::metadata::image::{Image, Topic};
 use crate::metadata::key_values::StoreOp;
 use crate::metadata::quotas::QuotaChange;
@@ -25,6 +24,7 @@ use crate::metadata::request::{
 };
 use crate::metadata::security::SecurityChange;
 use crate::metadata::security::acl::{AclFilter, Permission};
+use crate::metadata::slots::is_internal;
 
 const DENIAL: &str = "denying ACL";
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::forming::{ClusterId, Founders};
 use crate::metadata::envelope::Schema;
+use crate::metadata::image::DiskId;
 use crate::metadata::image::{Incarnation, RegistrationEpoch};
-use crate::raft::DiskId;
 
 pub(super) const IDENTITY: Schema = Schema { name: "node identity", kind: 3, schema: 3 };
 

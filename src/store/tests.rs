@@ -10,8 +10,8 @@ use super::crash_disk::CrashDisk;
 use super::thread::open_with;
 use super::*;
 use crate::control::{Input, KeepId, Placements};
+use crate::metadata::image::DiskId;
 use crate::metadata::image::Incarnation;
-use crate::raft::DiskId;
 
 const ME: NodeId = NodeId(1);
 const DISK: DiskId = DiskId(9);

@@ -18,8 +18,8 @@ use super::identity::{Identity, cluster_id};
 use super::{FILE_NAME, Opened, StoreConfig, file_in};
 use crate::control::forming::Founders;
 use crate::control::{Input, KeepId, Placements};
+use crate::metadata::image::DiskId;
 use crate::metadata::image::Incarnation;
-use crate::raft::DiskId;
 
 /// Capacity of the work queue of the store's writer thread, in requests.
 ///

@@ -53,8 +53,7 @@ pub use record::{Record, Records};
 pub use writer::BatchWriter;
 
 use crate::error::PartitionError;
-use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence};
-use crate::transaction::Producer;
+use crate::ids::{LeaderEpoch, Offset, Producer, ProducerEpoch, ProducerId, Sequence};
 
 /// Size of a batch's header, in bytes. The records follow it.
 pub const HEADER_BYTES: usize = 61;

@@ -10,17 +10,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerEpoch, ProducerId, Sequence};
-
-/// A producer id with a producer epoch.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Producer {
-    /// The id that the producer received from InitProducerId.
-    pub id: ProducerId,
-    /// The producer epoch. A newer epoch fences all older epochs of the same id.
-    pub epoch: ProducerEpoch,
-}
+pub use crate::ids::Producer;
+use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerId, Sequence};
 
 /// How a transaction ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -51,18 +51,18 @@ enum Event {
     Start(usize),
     Crash(usize),
     Wipe(usize),
-    Wake { node: usize, life: u64 },
-    AskArrives { from: usize, life: u64, call: CallId, to: usize },
-    AskReturns { to: usize, life: u64, call: CallId, heard: Heard },
-    JoinArrives { from: usize, life: u64, call: CallId, to: usize, member: Member },
-    JoinReturns { to: usize, life: u64, call: CallId, answer: Result<JoinAnswer, String> },
+    Wake { node: usize, incarnation: u64 },
+    AskArrives { from: usize, incarnation: u64, call: CallId, to: usize },
+    AskReturns { to: usize, incarnation: u64, call: CallId, heard: Heard },
+    JoinArrives { from: usize, incarnation: u64, call: CallId, to: usize, member: Member },
+    JoinReturns { to: usize, incarnation: u64, call: CallId, answer: Result<JoinAnswer, String> },
 }
 
 struct Node {
     member: Member,
     seeds: Vec<Endpoint>,
     started: bool,
-    life: u64,
+    incarnation: u64,
     up: bool,
     forming: Option<Forming>,
     /// The cluster id and founders that the node has stored. Wiping the disk clears them.
@@ -125,7 +125,7 @@ impl World {
                 member,
                 seeds,
                 started: false,
-                life: 0,
+                incarnation: 0,
                 up: false,
                 forming: None,
                 formed: None,
@@ -246,13 +246,13 @@ impl World {
                 self.at(after, Event::Start(node));
                 Ok(())
             }
-            Event::Wake { node, life }
-                if self.alive(node, life) && self.nodes[node].wake == Some(self.now) =>
+            Event::Wake { node, incarnation }
+                if self.alive(node, incarnation) && self.nodes[node].wake == Some(self.now) =>
             {
                 self.nodes[node].wake = None;
                 self.input(node, Input::Timeout)
             }
-            Event::AskArrives { from, life, call, to } => {
+            Event::AskArrives { from, incarnation, call, to } => {
                 if self.nodes[to].up {
                     let from = self.nodes[from].member.node;
                     self.input(to, Input::AskedBy(from))?;
@@ -262,25 +262,28 @@ impl World {
                     && let Some(delay) = self.delay()
                 {
                     let heard = Heard::Who(Box::new(who));
-                    self.at(delay, Event::AskReturns { to: from, life, call, heard });
+                    self.at(delay, Event::AskReturns { to: from, incarnation, call, heard });
                 } else if self.nodes[from].open.contains_key(&call) && !self.nodes[to].up {
                     let heard = Heard::Failed("connection refused".into());
-                    self.at(Duration::from_millis(1), Event::AskReturns { to: from, life, call, heard });
+                    self.at(
+                        Duration::from_millis(1),
+                        Event::AskReturns { to: from, incarnation, call, heard },
+                    );
                 }
                 Ok(())
             }
-            Event::AskReturns { to, life, call, heard } if self.alive(to, life) => {
+            Event::AskReturns { to, incarnation, call, heard } if self.alive(to, incarnation) => {
                 self.on_answer(to, call, heard)
             }
-            Event::JoinArrives { from, life, call, to, member } => {
+            Event::JoinArrives { from, incarnation, call, to, member } => {
                 if let Some(answer) = self.join(to, &member)
                     && let Some(delay) = self.delay()
                 {
-                    self.at(delay, Event::JoinReturns { to: from, life, call, answer: Ok(answer) });
+                    self.at(delay, Event::JoinReturns { to: from, incarnation, call, answer: Ok(answer) });
                 }
                 Ok(())
             }
-            Event::JoinReturns { to, life, call, answer } if self.alive(to, life) => {
+            Event::JoinReturns { to, incarnation, call, answer } if self.alive(to, incarnation) => {
                 match self.nodes[to].open.remove(&call) {
                     Some(_) => self.input(to, Input::JoinAnswered { call, answer }),
                     None => Ok(()),
@@ -290,8 +293,8 @@ impl World {
         }
     }
 
-    fn alive(&self, node: usize, life: u64) -> bool {
-        self.nodes[node].up && self.nodes[node].life == life
+    fn alive(&self, node: usize, incarnation: u64) -> bool {
+        self.nodes[node].up && self.nodes[node].incarnation == incarnation
     }
 
     fn start(&mut self, node: usize) -> Result<(), String> {
@@ -304,7 +307,7 @@ impl World {
         let it = &mut self.nodes[node];
         it.up = true;
         it.started = true;
-        it.life += 1;
+        it.incarnation += 1;
         it.wake = None;
         it.open.clear();
         it.forming = it.formed.is_none().then(|| {
@@ -364,28 +367,28 @@ impl World {
         while let Some(output) = forming.poll_output() {
             outputs.push(output);
         }
-        let life = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         let timeout = self.nodes[node].forming.as_ref().and_then(Forming::poll_timeout);
         if let Some(at) = timeout.filter(|at| self.nodes[node].wake != Some(*at)) {
             self.nodes[node].wake = Some(at);
-            self.at(at.since(now), Event::Wake { node, life });
+            self.at(at.since(now), Event::Wake { node, incarnation });
         }
         for output in outputs {
-            self.output(node, life, output)?;
+            self.output(node, incarnation, output)?;
         }
         Ok(())
     }
 
-    fn output(&mut self, node: usize, life: u64, output: Output) -> Result<(), String> {
+    fn output(&mut self, node: usize, incarnation: u64, output: Output) -> Result<(), String> {
         match output {
             Output::Ask { call, seed } => {
                 let to = (0..self.nodes.len()).find(|to| address(*to) == seed).expect("a known name");
                 self.nodes[node].open.insert(call, to);
                 if let Some(delay) = self.delay() {
-                    self.at(delay, Event::AskArrives { from: node, life, call, to });
+                    self.at(delay, Event::AskArrives { from: node, incarnation, call, to });
                 }
                 let heard = Heard::Failed("no answer in time".into());
-                self.at(SECOND, Event::AskReturns { to: node, life, call, heard });
+                self.at(SECOND, Event::AskReturns { to: node, incarnation, call, heard });
                 Ok(())
             }
             Output::Join { call, node: to, .. } => {
@@ -393,10 +396,10 @@ impl World {
                 self.nodes[node].open.insert(call, to);
                 let member = self.nodes[node].member.clone();
                 if let Some(delay) = self.delay() {
-                    self.at(delay, Event::JoinArrives { from: node, life, call, to, member });
+                    self.at(delay, Event::JoinArrives { from: node, incarnation, call, to, member });
                 }
                 let answer = Err("no answer in time".into());
-                self.at(3 * SECOND, Event::JoinReturns { to: node, life, call, answer });
+                self.at(3 * SECOND, Event::JoinReturns { to: node, incarnation, call, answer });
                 Ok(())
             }
             Output::Found { cluster, founders } => {

@@ -10,9 +10,9 @@ use super::*;
 use crate::limits::PARTITIONS_PER_REQUEST_MAX;
 use highwater_metadata::apply::PARTITIONS_PER_TOPIC_MAX;
 use highwater_metadata::command::{CreatePartitions, CreateTopic};
-use highwater_metadata::groups::slots::new_internal_topic;
 use highwater_metadata::placement::{Load, NewPartitions, NodeView, PlacementError};
 use highwater_metadata::request::{MorePartitions, NewTopic};
+use highwater_metadata::slots::new_internal_topic;
 use highwater_metadata::topic_config::shorten;
 
 pub(super) fn topics(plan: &mut Plan, topics: &[NewTopic], basis: &mut Basis<'_>) {

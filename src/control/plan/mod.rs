@@ -20,7 +20,6 @@ pub(super) use self::create::Site;
 use super::limits::{ITEMS_MAX, REQUEST_TIMEOUT, STEP_BYTES_MAX, STEP_PARTITIONS_MAX};
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::command::{Command, ConfigChange, ConfigOp, SetTopicConfig, Stage, replica_set};
-use highwater_metadata::groups::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC, is_internal};
 use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::operation::Report;
 use highwater_metadata::placement::Placement;
@@ -30,6 +29,7 @@ use highwater_metadata::request::{
 };
 use highwater_metadata::security::acl::Acl;
 use highwater_metadata::security::login::Verdict;
+use highwater_metadata::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC, is_internal};
 use highwater_metadata::topic_config::{InvalidSetting, TopicDefaults};
 
 /// The metadata and settings from which a plan is made.

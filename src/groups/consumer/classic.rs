@@ -5,8 +5,8 @@
 
 use highwater_shards::time::Instant;
 
+use super::convert::{encode, partitions_of};
 use super::{Group, Member, Reports, plain, rebalance_timeout, session_of};
-use crate::convert::{encode, partitions_of};
 use crate::subscription::Subscription;
 use crate::{AskId, Cx, classic};
 use highwater_metadata::groups::CONSUMER;

@@ -7,11 +7,13 @@
 //! once they are free. So a partition never has two owners, and members with unchanged assignments keep consuming.
 //! State is stored in the metadata log before it is sent to a member.
 //!
-//! `assign.rs` computes targets, and `topics.rs` looks up subscriptions. `reports.rs` tracks the partitions that members
-//! report as owned. `classic.rs` supports members that use the classic protocol.
+//! `assign.rs` computes targets, and `topics.rs` looks up subscriptions. `reports.rs` tracks the partitions that
+//! members report as owned. `classic.rs` supports members that use the classic protocol, and `convert.rs` converts a
+//! whole group between the protocols.
 
 mod assign;
 mod classic;
+pub(crate) mod convert;
 mod reports;
 mod topics;
 
@@ -132,7 +134,7 @@ impl Unsaved {
 }
 
 /// Returns the assigned partitions without the epochs in which they were assigned.
-pub fn plain(assigned: &Assigned) -> Partitions {
+fn plain(assigned: &Assigned) -> Partitions {
     assigned.iter().map(|(topic, all)| (*topic, all.keys().copied().collect())).collect()
 }
 

@@ -34,8 +34,8 @@ use highwater_metadata::groups::request::{
     Caller, CommitOffsets, ConsumerHeartbeat, Described, FetchOffsets, GroupError, GroupReply, GroupRequest,
     Join, JoinRefused, ListFilter, Listed,
 };
-use highwater_metadata::groups::slots::slot_of;
 use highwater_metadata::image::Image;
+use highwater_metadata::slots::slot_of;
 
 /// Interval between scans for expired offsets and groups.
 const EXPIRE_EVERY: Duration = Duration::from_secs(10 * 60);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use highwater_metadata::groups::CONSUMER;
 use highwater_metadata::groups::request::{GroupError, GroupReply};
-use highwater_metadata::groups::slots::slot_of;
+use highwater_metadata::slots::slot_of;
 
 use super::{Coordinator, Waiter};
 use crate::AskId;

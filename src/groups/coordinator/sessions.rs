@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use highwater_metadata::groups::request::{Caller, GroupError};
-use highwater_metadata::groups::slots::slot_of;
+use highwater_metadata::slots::slot_of;
 use highwater_shards::time::Instant;
 
 use super::Coordinator;

@@ -2,7 +2,7 @@
 
 use highwater_metadata::groups::GroupChange;
 use highwater_metadata::groups::request::GroupError;
-use highwater_metadata::groups::slots::slot_of;
+use highwater_metadata::slots::slot_of;
 
 use super::Coordinator;
 use crate::Draw;

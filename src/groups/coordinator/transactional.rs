@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use highwater_metadata::groups::request::{Caller, CommitOffsets, FetchOffsets, GroupError, GroupReply};
-use highwater_metadata::groups::slots::slot_of;
+use highwater_metadata::slots::slot_of;
 use highwater_shards::ids::{LeaderEpoch, PartitionIndex};
 use highwater_shards::transaction::{Ending, Producer, Stamp};
 

@@ -1,6 +1,6 @@
 //! Tests of the transaction coordinator, using the simulated partition log of a [`World`].
 
-use highwater_metadata::groups::slots::TRANSACTIONS_TOPIC;
+use highwater_metadata::slots::TRANSACTIONS_TOPIC;
 use highwater_metadata::transactions::{TxnError, TxnFilter, TxnReply, TxnResult, TxnState, TxnStep};
 use highwater_shards::ids::{PartitionIndex, ProducerEpoch, ProducerId};
 use highwater_shards::transaction::Outcome::{self, Abort, Commit};

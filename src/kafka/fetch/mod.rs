@@ -22,7 +22,6 @@
 //! This module is pure and runs on the shard core that has the client's connection.
 
 mod sessions;
-pub(super) mod state;
 
 use std::time::Duration;
 

@@ -12,9 +12,9 @@ use highwater_shards::front::Cx;
 use highwater_shards::ids::{ConnId, TopicId};
 use highwater_shards::mail::{Op, Token};
 
-use super::state::{Entry, Key, Session, Sessions};
 use super::{Fetch, Partition, State};
 use crate::errors::ErrorCode;
+use crate::fetch_state::{Entry, Key, Session, Sessions};
 use crate::messages::fetch::ForgottenTopic;
 use crate::request::{Header, Kafka};
 use crate::route::TopicKey;

@@ -1,10 +1,9 @@
 //! Client quotas. This file has DescribeClientQuotas and AlterClientQuotas (KIP-546), [`meter`] charges a connection's
-//! requests to its quotas, and [`usage`] tracks quota usage across the whole node.
+//! requests to its quotas, and `quota_usage` tracks quota usage across the whole node.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 
 mod meter;
-pub(super) mod usage;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,7 +14,6 @@ use highwater_metadata::request::{Refusal, Reply, Request};
 use highwater_shards::front::Cx;
 
 pub(super) use self::meter::{Client, Meter};
-pub use self::usage::QuotaUsage;
 use super::asking::{Asking, counted, invalid};
 use super::errors::ErrorCode;
 use super::messages::quotas::{

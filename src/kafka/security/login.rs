@@ -15,11 +15,11 @@ use highwater_shards::front::{ClientCertificate, Cx};
 use highwater_shards::ids::ConnId;
 use highwater_shards::time::Instant;
 
-use super::clients::ANONYMOUS;
 use super::exchange::{Exchange, Next};
 use super::{Mechanism, Scram, scram};
 use crate::api::{self, ApiKey};
 use crate::errors::ErrorCode;
+use crate::identity::clients::ANONYMOUS;
 use crate::messages::security::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };

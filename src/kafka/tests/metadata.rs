@@ -19,12 +19,12 @@ use crate::messages::offsets::{
     InitProducerIdRequest, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic,
     OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
-use highwater_metadata::groups::slots::OFFSETS_TOPIC;
 use highwater_metadata::image::FeatureLevel;
 use highwater_metadata::request::{
     AlterConfig, ConfigChange, ConfigOp, ConfigResource, CreatedTopic, DeletedTopic, MorePartitions,
     NewTopic, Refusal, TopicRef, Why,
 };
+use highwater_metadata::slots::OFFSETS_TOPIC;
 
 fn named(name: &str) -> MetadataRequestTopic {
     MetadataRequestTopic { name: Some(name.into()), ..MetadataRequestTopic::default() }

@@ -6,9 +6,9 @@
 mod tools;
 
 use highwater_metadata::groups::request::{Caller, CommitOffsets, Committed, GroupReply};
-use highwater_metadata::groups::slots::{TRANSACTIONS_TOPIC, new_offsets_topic};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{Refusal, Reply, Request, Why};
+use highwater_metadata::slots::{TRANSACTIONS_TOPIC, new_offsets_topic};
 use highwater_metadata::transactions::{TxnOffsets, TxnReply, TxnRequest, TxnStep};
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{ProducerEpoch, ProducerId};

@@ -1,5 +1,4 @@
-//! The stored state of consumer groups, their mapping to coordinators, and group requests. This module runs on the
-//! control core and is pure.
+//! The stored state of consumer groups, and group requests. This module runs on the control core and is pure.
 //!
 //! Every group has a *slot*: a partition of `__consumer_offsets`, chosen by the group's name. The leader of that
 //! partition coordinates the group. The metadata log holds the members and assignments of each group, and the partition
@@ -8,13 +7,14 @@
 
 pub mod consumer;
 pub mod request;
-pub mod slots;
 
 use bytes::Bytes;
 use highwater_shards::ids::LeaderEpoch;
 use serde::{Deserialize, Serialize};
 
 use self::consumer::{ConsumerGroup, ConsumerUpdate};
+#[doc(hidden)]
+pub use crate::slots;
 
 /// Maximum length of a [`StoredGroup`] in the metadata log, in bytes. A group must fit in one log entry.
 pub const GROUP_BYTES_MAX: usize = 900 * 1024;

@@ -17,8 +17,8 @@ use highwater_shards::mail::{Durability, LogConfig, PartitionConfig};
 use self::table::*;
 pub use self::table::{FOLLOWER_THROTTLED, LEADER_THROTTLED};
 use super::command::{ConfigChange, ConfigOp};
-use super::groups::slots::is_internal;
 use super::image::{FeatureLevel, Image, Topic};
+use super::slots::is_internal;
 
 /// Upper limit for any topic's `max.message.bytes`.
 pub const BATCH_BYTES_LIMIT: u32 = 512 * 1024 * 1024;

@@ -149,10 +149,10 @@ impl Membership {
             return;
         }
         // The caller has lost the count of this member's starts, so an earlier start outranks the current one.
-        let life = record.incarnation;
-        let above = match life.boot_count.checked_add(1) {
+        let rumored = record.incarnation;
+        let above = match rumored.boot_count.checked_add(1) {
             Some(boot_count) => Incarnation { boot_count, refutation: 0 },
-            None => life.refuted(),
+            None => rumored.refuted(),
         };
         self.members.change(Slot::SELF, now, |own| own.incarnation = above);
         self.spread_self(now);

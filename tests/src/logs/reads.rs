@@ -7,7 +7,7 @@ use highwater_shards::log::reader::ReadFault;
 use highwater_shards::log::storage::{Found, FoundBatch, ReadRequest};
 
 use super::batches;
-use super::checkers::content::{self, Asked};
+use super::checkers::content::{self, IssuedRead};
 use super::world::{LIVENESS, Phase, World};
 use crate::checkers::{Verdict, Violation, broken};
 
@@ -16,12 +16,12 @@ use crate::checkers::{Verdict, Violation, broken};
 pub enum Reading {
     Batches {
         partition: usize,
-        asked: Asked,
+        asked: IssuedRead,
     },
     Timestamp {
         partition: usize,
         timestamp_ms: i64,
-        asked: Asked,
+        asked: IssuedRead,
     },
     /// A read that is part of a full scan after recovery, which checks a log against its expected content.
     /// `answer` is `None` until the result arrives.
@@ -59,7 +59,7 @@ impl World {
             _ => now.end,
         };
         let bytes_max = *r.pick(&[1, 400, 4000, 100_000]);
-        let asked = Asked { from, below, bytes_max, first_whole: r.chance(700), changes: p.changes };
+        let asked = IssuedRead { from, below, bytes_max, first_whole: r.chance(700), changes: p.changes };
         let wanted = ReadRequest {
             from: Offset(from),
             below: Offset(below),
@@ -82,7 +82,7 @@ impl World {
         }
     }
 
-    fn on_batches(&mut self, i: usize, asked: &Asked, read: &[Bytes]) -> Verdict {
+    fn on_batches(&mut self, i: usize, asked: &IssuedRead, read: &[Bytes]) -> Verdict {
         let wall_ms = self.wall_ms();
         let p = &mut self.partitions[i];
         self.counts.compacted_reads += u64::from(p.rules.compacted);
@@ -105,7 +105,8 @@ impl World {
         let near = now.batches[r.index(now.batches.len())].max_ms;
         let timestamp_ms = near + *r.pick(&[-1, 0, 0, 1]);
         let below = if r.flip() { now.end } else { now.boundary(r.range(now.start..now.end + 1)) };
-        let asked = Asked { from: now.start, below, bytes_max: 0, first_whole: true, changes: p.changes };
+        let asked =
+            IssuedRead { from: now.start, below, bytes_max: 0, first_whole: true, changes: p.changes };
         let largest = now.batches.iter().filter(|b| b.end <= below).map(|b| b.max_ms).max();
         let ticket = self.ticket();
         self.tell(|| format!("** find {ticket} in {i}: {timestamp_ms} ms, {asked:?}"));
@@ -160,7 +161,7 @@ impl World {
     }
 
     /// Checks that a failed read has a valid reason, such as an injected fault.
-    fn on_fault(&mut self, i: usize, asked: &Asked, fault: &ReadFault) -> Verdict {
+    fn on_fault(&mut self, i: usize, asked: &IssuedRead, fault: &ReadFault) -> Verdict {
         let p = &self.partitions[i];
         let is_explained = match fault {
             ReadFault::Gone => {

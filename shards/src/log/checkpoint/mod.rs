@@ -1,6 +1,6 @@
 //! A shard's checkpoint records the state of its segments, and where journal replay starts. This module does no I/O.
 //!
-//! `format.rs` defines the file format. [`Encoder`] writes a checkpoint one log at a time, and [`Checkpoint::parse`]
+//! `format/` defines the file format. [`Encoder`] writes a checkpoint one log at a time, and [`Checkpoint::parse`]
 //! reads it back.
 
 mod format;

@@ -64,7 +64,7 @@ impl Recovery {
 
     /// Forgets a log's offset gaps if a replayed truncation or log deletion removes those offsets anyway. Gaps that
     /// remain after the replay are treated as damage.
-    fn mend(&mut self, slot: Slot, note: Note) {
+    fn close_holes(&mut self, slot: Slot, note: Note) {
         let Some(holes) = self.holes.get_mut(&slot) else { return };
         match note {
             Note::Truncated { end } => {
@@ -319,7 +319,7 @@ impl Storage {
         );
         let note = Note::Truncated { end: base };
         self.take_note(slot, before, note);
-        self.recovery().expect("entries are replayed in recovery").mend(slot, note);
+        self.recovery().expect("entries are replayed in recovery").close_holes(slot, note);
         self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted: false });
         true
     }
@@ -342,7 +342,7 @@ impl Storage {
         let Some(slot) = self.replayed_log(partition, lsn) else { return };
         let recovery = self.recovery().expect("entries are replayed in recovery");
         let is_noted = recovery.noted.get(slot.0 as usize).is_some_and(|&noted| lsn <= noted);
-        recovery.mend(slot, note);
+        recovery.close_holes(slot, note);
         recovery.entries += 1;
         self.take_note(slot, lsn, note);
         self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted });

@@ -20,7 +20,7 @@ use self::appends::Held;
 pub use self::appends::urgency;
 use self::deletions::Deletion;
 pub use self::names::Topics;
-pub use self::reads::Reads;
+pub use self::reads::{Reads, StreamRead};
 pub use self::table::Partitions;
 use super::ShardConfig;
 use crate::batch::{BatchHeader, Excess};

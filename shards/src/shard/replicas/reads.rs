@@ -6,13 +6,22 @@ use bytes::Bytes;
 use super::Replicas;
 use super::search::Search;
 use crate::batch;
-use crate::ids::{LeaderEpoch, Map, NodeId, Offset};
+use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, Offset};
 use crate::log::Slot;
 use crate::log::reader::ReadFault;
 use crate::log::storage::{Found, FoundBatch, ReadRequest};
 use crate::mail::{Answer, Located, PartitionError, ReadEnds, ReadError, ReadOut, ReplyTo};
 use crate::partition::Partition;
-use crate::shard::replication::StreamRead;
+use crate::stream::Handle;
+
+/// A pending disk read that fetches records from a segment for a follower.
+#[derive(Clone, Copy, Debug)]
+pub struct StreamRead {
+    pub conn: ConnId,
+    pub handle: Handle,
+    pub from: Offset,
+    pub catches_up: bool,
+}
 
 /// The fields of [`crate::mail::Op::Read`], with sizes as `usize`.
 #[derive(Clone, Copy, Debug)]

@@ -29,7 +29,7 @@ pub(super) use crate::partition::Member as Subscriber;
 use crate::partition::Partition;
 use crate::partition::isr::Ends;
 use crate::partition::leader::Followed;
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::{Replicas, StreamRead};
 use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, StreamError, Subscribe};
 use crate::time::Instant;
 
@@ -142,15 +142,6 @@ impl Outflow {
         self.catching_up < urgency.scale(in_flight_max)
             && self.window - self.credit < self.window / i64::from(share)
     }
-}
-
-/// A pending disk read that fetches records from a segment for a follower.
-#[derive(Clone, Copy, Debug)]
-pub struct StreamRead {
-    pub conn: ConnId,
-    pub handle: Handle,
-    from: Offset,
-    catches_up: bool,
 }
 
 impl Replication {

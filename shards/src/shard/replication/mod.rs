@@ -34,7 +34,6 @@ use crate::stream::{Encoder, FRAME_BYTES_WANTED, Hello, StreamError, VERSION};
 use crate::time::{Instant, TimerTable};
 
 use following::{Following, Inbox};
-pub use leading::StreamRead;
 use leading::{Outflow, Subscriber};
 
 /// Followers outside the ISR are sent records only while less than `1 / CATCH_UP_SHARE` of the connection's

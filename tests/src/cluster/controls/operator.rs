@@ -3,8 +3,8 @@
 use highwater::metadata::command::{
     Command, CreateTopic, ElectLeaders, ElectionKind, Entry, NewReplicas, ReassignTopic,
 };
-use highwater::metadata::groups::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
 use highwater::metadata::image::FeatureLevel;
+use highwater::metadata::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
 use highwater_shards::ids::{NodeId, PartitionId, TopicId};
 use highwater_shards::mail::{Assignment, Durability};
 

@@ -25,7 +25,7 @@ use crate::checkers::{Verdict, broken};
 #[derive(Debug, Default)]
 pub struct Witness {
     groups: BTreeMap<String, Group>,
-    asked: BTreeMap<LocalId, Asked>,
+    asked: BTreeMap<LocalId, SeenRequest>,
     /// Number of the last commit. Commits are numbered as they arrive, which is also their order in the log.
     commit_last: u64,
     /// When each node last received a group request. The node's timers up to then have fired, so the checker treats
@@ -49,7 +49,7 @@ struct Group {
 }
 
 #[derive(Debug)]
-struct Asked {
+struct SeenRequest {
     group: String,
     member: String,
     /// The leader epoch in which the node believed that it coordinates the group.
@@ -110,7 +110,7 @@ impl Witness {
         if joins_or_leaves && epoch >= group.epoch {
             (group.epoch, group.taken_over) = (epoch, None);
         }
-        let mut asked = Asked {
+        let mut asked = SeenRequest {
             group: name.clone(),
             member: member.to_owned(),
             epoch,
@@ -202,7 +202,7 @@ impl Group {
 
     /// Whether `reply` reports an eviction or a rebalance that only a change of coordinator can explain. Returns
     /// `false` if a join, a leave or a session timeout could be the cause.
-    fn is_upset_by_takeover(&self, now: Instant, asked: &Asked, reply: &GroupReply) -> bool {
+    fn is_upset_by_takeover(&self, now: Instant, asked: &SeenRequest, reply: &GroupReply) -> bool {
         let Some((since, stored)) = &self.taken_over else { return false };
         let disturbs = match (reply, &**stored) {
             // A group that was stored without a leader was rebalancing already.

@@ -15,7 +15,7 @@ pub const NAME: &str = "log content";
 
 /// The parameters of a read, and the state of the log when it was requested.
 #[derive(Clone, Copy, Debug)]
-pub struct Asked {
+pub struct IssuedRead {
     pub from: u64,
     pub below: u64,
     pub bytes_max: usize,
@@ -25,7 +25,7 @@ pub struct Asked {
 }
 
 /// Checks the result of a read.
-pub fn check(p: &Partition, asked: &Asked, read: &[Bytes], wall_ms: i64) -> Verdict {
+pub fn check(p: &Partition, asked: &IssuedRead, read: &[Bytes], wall_ms: i64) -> Verdict {
     let fail = |what: String| Err(broken(NAME, format!("{}: {asked:?}: {what}", p.id)));
     let total: usize = read.iter().map(Bytes::len).sum();
     if total > asked.bytes_max && !(read.len() == 1 && asked.first_whole) {
@@ -74,7 +74,7 @@ pub fn same(state: &State, first: usize, read: &[Bytes]) -> Result<u64, String> 
 
 /// Checks a read during which the log changed. The batches must be consecutive.
 /// Each batch must have been in the log at some time since the read was requested.
-fn check_loosely(p: &Partition, asked: &Asked, read: &[Bytes]) -> Verdict {
+fn check_loosely(p: &Partition, asked: &IssuedRead, read: &[Bytes]) -> Verdict {
     let fail = |what: String| Err(broken(NAME, format!("{}: {asked:?}, changed since: {what}", p.id)));
     let mut next = None;
     for bytes in read {
@@ -112,7 +112,7 @@ pub fn describe(bytes: &[u8]) -> String {
 
 /// Checks the result of a search by timestamp. `found` must be the first batch that has a record at or after
 /// `timestamp_ms`. Only batches whose records all lie below offset `asked.below` count.
-pub fn check_found(p: &Partition, timestamp_ms: i64, asked: &Asked, found: Option<&Bytes>) -> Verdict {
+pub fn check_found(p: &Partition, timestamp_ms: i64, asked: &IssuedRead, found: Option<&Bytes>) -> Verdict {
     let fail = |what: String| Err(broken(NAME, format!("{}: from {timestamp_ms} ms on: {what}", p.id)));
     if let Some(bytes) = found {
         match batches::parse(bytes) {

@@ -64,7 +64,7 @@ fn check_search(log: &Log, (timestamp_ms, from, below): (i64, u64, u64), stretch
 }
 
 #[derive(Clone, Copy)]
-enum Asked {
+enum Lookup {
     Read(Ask),
     Search(i64, u64, u64),
 }
@@ -85,7 +85,7 @@ fn random_life(seed: u64) -> ReaderStats {
         waiting_max: 1000,
     };
     let mut rig = Rig::new(config, files);
-    let mut open: BTreeMap<u64, (Asked, usize)> = BTreeMap::new();
+    let mut open: BTreeMap<u64, (Lookup, usize)> = BTreeMap::new();
     let mut sequential = [0_u64; 4];
     for _ in 0..300 {
         let which = random.below(logs.len());
@@ -99,14 +99,14 @@ fn random_life(seed: u64) -> ReaderStats {
                 let bytes_max = [0, 100, 3000, 50_000, usize::MAX][random.below(5)];
                 let (first_whole, is_urgent) = (!random.one_in(4), random.one_in(4));
                 let asked = Ask { from, below, bytes_max, first_whole, is_urgent };
-                open.insert(rig.begin(log, asked), (Asked::Read(asked), which));
+                open.insert(rig.begin(log, asked), (Lookup::Read(asked), which));
             }
             4 => {
                 let timestamp_ms = 900 + random.below(4000) as i64;
                 let from = if random.one_in(2) { 0 } else { random.below(span) as u64 };
                 let below = if random.one_in(3) { random.below(span + 3) as u64 } else { ALL };
                 let ticket = rig.begin_search(log, timestamp_ms, from, below);
-                open.insert(ticket, (Asked::Search(timestamp_ms, from, below), which));
+                open.insert(ticket, (Lookup::Search(timestamp_ms, from, below), which));
             }
             5 if random.one_in(5) => {
                 // From here on, answers for this log are checked against its new content.
@@ -150,7 +150,7 @@ fn random_life(seed: u64) -> ReaderStats {
 
 fn check_done(
     rig: &mut Rig,
-    open: &mut BTreeMap<u64, (Asked, usize)>,
+    open: &mut BTreeMap<u64, (Lookup, usize)>,
     logs: &[Log],
     sequential: &mut [u64; 4],
 ) {
@@ -158,12 +158,12 @@ fn check_done(
         let (asked, which) = open.remove(&ticket).expect("it was asked for");
         let log = &logs[which];
         match (result, asked) {
-            (Ok(stretch), Asked::Read(ask)) => {
+            (Ok(stretch), Lookup::Read(ask)) => {
                 check_answer(log, ask, &stretch);
                 let reader = (ticket % 2) as usize;
                 sequential[reader] = if stretch.next.0 > ask.from { stretch.next.0 } else { 0 };
             }
-            (Ok(stretch), Asked::Search(timestamp_ms, from, below)) => {
+            (Ok(stretch), Lookup::Search(timestamp_ms, from, below)) => {
                 check_search(log, (timestamp_ms, from, below), &stretch);
             }
             (Err(ReadFault::Gone), _) => {}

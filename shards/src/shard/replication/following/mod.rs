@@ -38,7 +38,7 @@ pub(super) type LinkId = (NodeId, ShardId);
 
 /// How many times in a row a follower may resubscribe without backoff, for example after truncating its log. The count
 /// resets when records arrive.
-const MENDS_MAX: u32 = 64;
+const TRUNCATIONS_MAX: u32 = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Following {
@@ -189,7 +189,7 @@ impl Replication {
         followed.is_accepted = false;
         followed.tries += 1;
         let (tries, id) = (followed.tries, followed.link);
-        let wait = (!at_once || tries > MENDS_MAX).then(|| self.backoff(tries - 1));
+        let wait = (!at_once || tries > TRUNCATIONS_MAX).then(|| self.backoff(tries - 1));
         let following = &mut self.following;
         let Some(link) = following.links.get_mut(&id) else { return };
         link.asked.remove(&slot);

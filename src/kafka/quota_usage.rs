@@ -48,7 +48,7 @@ impl QuotaUsage {
     ///
     /// - `account` is a hash that identifies the quota and its clients.
     /// - `seconds` is the amount used, divided by the quota's rate. For example, 2 MB at 1 MB/s gives 2.0.
-    pub(super) fn charge(&self, now: Instant, account: u64, seconds: f64) -> Duration {
+    pub(crate) fn charge(&self, now: Instant, account: u64, seconds: f64) -> Duration {
         let buckets = self.0.get_or_init(|| (0..BUCKETS).map(|_| Default::default()).collect());
         let bucket = &buckets[account as usize % BUCKETS];
         let now = now.since(Instant::ZERO).as_nanos() as u64;

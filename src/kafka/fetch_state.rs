@@ -7,41 +7,41 @@ use highwater_shards::mail::Token;
 
 use crate::route::TopicKey;
 
-pub(super) type Key = (TopicKey, i32);
+pub(crate) type Key = (TopicKey, i32);
 
 /// The fetch sessions of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    pub(super) by_conn: BTreeMap<ConnId, Session>,
-    pub(super) partitions: usize,
-    pub(super) last_id: i32,
+    pub(crate) by_conn: BTreeMap<ConnId, Session>,
+    pub(crate) partitions: usize,
+    pub(crate) last_id: i32,
 }
 
 /// One fetch session. Between requests, each of its partitions is either in `due` (to be read) or in `parked` (idle
 /// until new records arrive).
 #[derive(Debug, Default)]
-pub(super) struct Session {
-    pub(super) id: i32,
-    pub(super) next_epoch: i32,
-    pub(super) version: i16,
-    pub(super) read_committed: bool,
-    pub(super) rack: String,
+pub(crate) struct Session {
+    pub(crate) id: i32,
+    pub(crate) next_epoch: i32,
+    pub(crate) version: i16,
+    pub(crate) read_committed: bool,
+    pub(crate) rack: String,
     /// The metadata revision that the session last saw. A new revision may change leaders or ACLs, so all of the
     /// session's partitions are then read again.
-    pub(super) revision: Revision,
-    pub(super) entries: BTreeMap<Key, Entry>,
+    pub(crate) revision: Revision,
+    pub(crate) entries: BTreeMap<Key, Entry>,
     /// The partitions to read next, in order.
-    pub(super) due: Vec<Key>,
-    pub(super) parked: BTreeMap<Token, (Key, (ShardId, PartitionId))>,
+    pub(crate) due: Vec<Key>,
+    pub(crate) parked: BTreeMap<Token, (Key, (ShardId, PartitionId))>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Entry {
-    pub(super) offset: i64,
-    pub(super) current_epoch: Option<LeaderEpoch>,
-    pub(super) bytes_max: usize,
+pub(crate) struct Entry {
+    pub(crate) offset: i64,
+    pub(crate) current_epoch: Option<LeaderEpoch>,
+    pub(crate) bytes_max: usize,
     /// The high watermark, last stable offset and log start offset that were last sent to the client.
-    pub(super) told: Option<[i64; 3]>,
+    pub(crate) told: Option<[i64; 3]>,
     /// The token of the partition's latest watch (a subscription to new records). The watch may already have ended.
-    pub(super) watch: Option<Token>,
+    pub(crate) watch: Option<Token>,
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::subscription::{Assignment, Named, Subscription, encode_assignment};
+use super::plain;
+use crate::subscription::{Assignment, Named, Subscription, encode_assignment};
 use highwater_metadata::groups::consumer::{
     Assigned, ClassicProtocols, ConsumerGroup, ConsumerMember, Partitions,
 };
@@ -98,7 +99,7 @@ pub fn to_classic(image: &Image, group: &ConsumerGroup) -> ClassicGroup {
             client_host: member.client_host.clone(),
             session_timeout_ms: classic.session_timeout_ms,
             rebalance_timeout_ms: member.rebalance_timeout_ms,
-            assignment: encode(image, &subscription, &super::consumer::plain(&member.assigned)),
+            assignment: encode(image, &subscription, &plain(&member.assigned)),
             subscription,
         }
     };
