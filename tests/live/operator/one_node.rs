@@ -72,7 +72,7 @@ fn the_metadata_is_restored_into_a_new_cluster() {
     site.run("rm -r data1");
     let _node = site.start(1);
     site.ends("hw cluster wait; head -c -1 saved > cut; hw restore metadata cut", 6);
-    site.refuses("cp saved large; truncate -s 49M large; hw backup verify large", "larger than the 48 MiB");
+    site.refuses("truncate -s 49M cut; hw restore metadata cut", "larger than the 48 MiB");
     site.says("hw restore metadata saved", "1 topic");
     assert_eq!(site.run("hw user list; hw acl list"), access);
     let topic = &site.json("hw topic describe a")[0];
