@@ -463,8 +463,8 @@ fn imports(package: &Package) -> Imports {
     let mut found = BTreeMap::new();
     for file in files.iter().filter(|file| !is_test(&module(file))) {
         let (own, source) = (module(file), fs::read_to_string(file).unwrap());
-        // A hidden re-export only keeps a released path alive, so it does not count as an import.
-        let source = source.replace("#[doc(hidden)]\npub use ", "// ");
+        // This re-export only keeps the released path `metadata::groups::slots` alive.
+        let source = source.replace("#[doc(hidden)]\npub use crate::slots;", "");
         let inside = paths(&tokens(&source)).into_iter().filter(|(inline, _)| !is_test(inline));
         let targets = inside.filter_map(|(inline, path)| {
             let (is_inside, mut target) = resolve(package, &[&own[..], &inline].concat(), &path)?;
