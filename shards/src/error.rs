@@ -1,5 +1,14 @@
 //! Defines the errors that partition operations return. This module does no I/O.
 
+use crate::ids::Offset;
+
+fn lost(from: Offset, to: Option<Offset>) -> String {
+    match to {
+        Some(to) => format!("at offsets {from} to {}", to.0.saturating_sub(1)),
+        None => format!("from offset {from} on, if there were any,"),
+    }
+}
+
 /// Why a partition refused an operation. The client protocol maps the variants to its wire error codes in one place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -84,4 +93,15 @@ pub enum PartitionError {
     /// A newer transaction coordinator has written a marker for the producer.
     #[error("the transaction coordinator is fenced by a newer one")]
     FencedCoordinator,
+    /// Records are damaged or missing, and no replica has them.
+    #[error(
+        "the records {} are damaged or missing, and no replica has them; restore the files from a copy, or give the \
+         records up with `highwater partition accept-loss`", lost(*.from, *.to)
+    )]
+    Damaged {
+        /// The first offset that is lost.
+        from: Offset,
+        /// The offset at which the log goes on, or `None` if its end may be lost.
+        to: Option<Offset>,
+    },
 }

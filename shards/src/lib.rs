@@ -5,7 +5,7 @@
 //!
 //! The modules form four layers. A module imports only from lower layers.
 //! - Layer 0, shared types: [`ids`], [`time`], [`batch`], [`frame`], [`mail`], [`stats`], [`observation`],
-//!   [`transaction`], and [`stream`] (the replication protocol between shards of different nodes)
+//!   [`transaction`], `repair`, and [`stream`] (the replication protocol between shards of different nodes)
 //! - Layer 1, pure: [`partition`] (one replica's role, offsets, fencing, producers and waiting requests) and
 //!   [`log`] (journal, segments and recovery, which return disk operations instead of performing them)
 //! - Layer 2, pure: [`front`] (the interface that a client protocol implements) and
@@ -28,6 +28,8 @@ pub mod partition;
 pub mod reactor;
 #[doc(hidden)]
 pub mod refusals;
+#[doc(hidden)]
+pub mod repair;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod shard;
 #[cfg_attr(not(internals), doc(hidden))]

@@ -487,6 +487,8 @@ pub enum FromControl<V, R> {
     /// Limits the rate at which the shard sends records to followers outside the ISR, in bytes per second. `None` sets
     /// no limit.
     CatchUpLimit(Option<u64>),
+    /// Concerns damage, repair, or the comparison of logs.
+    Repair(crate::repair::Directive),
 }
 
 /// Messages from a shard to the control core. `Q` is a session's request.
@@ -546,6 +548,8 @@ pub enum ToControl<Q> {
     },
     /// The answer to [`FromControl::Stop`]: the shard has flushed its records and closed its connections.
     Stopped,
+    /// Asks to pass the lead of partitions to other replicas. The shard repeats this until an assignment answers it.
+    HandOver(Vec<crate::repair::Handover>),
 }
 
 /// Messages from one shard to another of the same node.

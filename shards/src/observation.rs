@@ -27,6 +27,8 @@ pub struct Observation {
     pub bytes_read: u64,
     /// Batches that failed a check when they were read from a segment.
     pub damaged_batches: u64,
+    /// The damage that the shard knows of, and its checks and repairs.
+    pub repair: crate::repair::RepairStats,
     /// All replicas of the shard.
     pub replicas: Vec<Replica>,
     /// The replication streams on which the shard is the leader.

@@ -12,6 +12,8 @@ use crate::ids::{NodeId, Offset, PartitionId};
 /// A snapshot of one shard's counters since its start.
 #[derive(Clone, Debug, Default)]
 pub struct ShardStats {
+    /// The damage that the shard knows of, and its checks and repairs.
+    pub repair: crate::repair::RepairStats,
     /// Client connections that are open now.
     pub connections: u64,
     /// Client connections opened since the start.

@@ -236,6 +236,8 @@ pub struct Raft {
 pub struct Replication {
     /// How long a follower may lag behind the leader before it leaves the ISR.
     pub lag_max: Duration,
+    /// How long a restarted node that is elected waits for a second replica to compare its log with.
+    pub election_wait: Duration,
     /// Maximum number of record bytes in flight on one replication stream. A stream runs from a leader's shard to
     /// a follower's shard.
     pub stream_credit_bytes: u64,
@@ -398,6 +400,8 @@ pub struct Storage {
     pub flush_interval: Duration,
     /// What to do if startup recovery finds damage in journal data that was already flushed.
     pub recovery: OnDamage,
+    /// The time in which the scrubber reads every segment once, or `None` if it makes no rounds.
+    pub scrub_interval: Option<Duration>,
     /// Number of bytes written to the journal between two checkpoints. This is the total for all shards.
     pub checkpoint_bytes: u64,
     /// Maximum size of the journal (the write-ahead log) in bytes. This is the total for all shards.
@@ -520,6 +524,7 @@ impl Default for Config {
                 },
                 replication: Replication {
                     lag_max: Duration::from_secs(10),
+                    election_wait: Duration::from_secs(30),
                     stream_credit_bytes: 16 << 20,
                     catch_up_bytes_per_second: None,
                 },
@@ -568,7 +573,8 @@ impl Default for Config {
                 journal_file_bytes: 64 << 20,
                 tail_bytes: 256 << 20,
                 flush_interval: Duration::from_millis(50),
-                recovery: OnDamage::Refuse,
+                recovery: OnDamage::Repair,
+                scrub_interval: Some(Duration::from_secs(7 * 24 * 3600)),
                 checkpoint_bytes: 512 << 20,
                 journal_bytes_max: 2 << 30,
                 open_files_max: 16_384,

@@ -160,6 +160,8 @@ impl From<PartitionError> for ErrorCode {
             // overloaded shard may be able to accept the records by then.
             PartitionError::TimedOut | PartitionError::Overloaded => Self::RequestTimedOut,
             PartitionError::StorageFull | PartitionError::StorageFailed => Self::KafkaStorageError,
+            // Consumers retry a storage error for ever, and report this one.
+            PartitionError::Damaged { .. } => Self::CorruptMessage,
             _ => Self::UnknownServerError,
         }
     }

@@ -7,6 +7,7 @@
 //! all choices, such as random ids and replica placements, and stores them in the command.
 
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionEpoch, PartitionIndex, TopicId};
+use highwater_shards::repair::Handover;
 use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
@@ -21,6 +22,10 @@ use super::security::SecurityChange;
 
 /// Number of producer ids in a block: the most that one [`Command::ReserveProducerIds`] can reserve.
 pub const PRODUCER_ID_BLOCK: u32 = 1000;
+
+/// An upper bound of the encoded length of one item of [`Command::HandOver`], in bytes.
+#[doc(hidden)]
+pub const HANDOVER_WEIGHT: usize = 56;
 
 /// One entry of the metadata log: commands that become visible together.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -194,6 +199,9 @@ pub enum Command {
     Security(SecurityChange),
     /// Changes the quotas of clients. This requires [`FeatureLevel::KAFKA_SETTINGS`].
     AlterQuotas(Vec<QuotaChange>),
+    /// Passes the lead of partitions to the replicas that their leaders have found to have better logs, and raises the
+    /// cluster's feature level to [`FeatureLevel::REPAIR`].
+    HandOver(Vec<Handover>),
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -405,6 +413,7 @@ impl Command {
             Self::ChangeGroups { changes, .. } => 8 + changes.iter().map(GroupChange::weight).sum::<usize>(),
             Self::AlterQuotas(all) => all.iter().map(QuotaChange::weight).sum(),
             Self::Store(op) => op.weight(),
+            Self::HandOver(all) => HANDOVER_WEIGHT * all.len(),
             Self::Security(change) => change.weight(),
             Self::SetListeners { listeners, .. } => {
                 18 + listeners.iter().map(Advertised::weight).sum::<usize>()

@@ -79,8 +79,11 @@ impl FeatureLevel {
     /// The lowest cluster feature level that allows client quotas and the full set of Kafka's topic configs. Lower
     /// levels allow only some topic configs and values.
     pub const KAFKA_SETTINGS: Self = Self(5);
+    /// Nodes that support this level compare and repair their logs. At this level and above, the metadata log may hold
+    /// a leader's request to pass its lead on.
+    pub const REPAIR: Self = Self(6);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(5);
+    pub const HIGHEST: Self = Self(6);
 }
 
 impl Default for FeatureLevel {

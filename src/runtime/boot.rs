@@ -230,6 +230,7 @@ pub fn boot_with(
         image,
     )
     .with_memory(memory.of_control())
+    .with_election_wait(config.cluster.replication.election_wait)
     .with_listeners(listeners::named(&bound))
     .with_offsets_retention(config.cluster.client_limits.offsets_retention)
     .with_transactional_id_expiry(config.cluster.client_limits.transactional_id_expiration)

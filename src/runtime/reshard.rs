@@ -20,14 +20,15 @@
 
 #![expect(clippy::disallowed_methods, reason = "driver: waits for shards, moves folders")]
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
-use highwater_shards::ids::ShardId;
+use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::Lsn;
-use highwater_shards::log::checkpoint::{Checkpoint, LogState, Resume};
+use highwater_shards::log::checkpoint::{Checkpoint, Damage, Encoder, LogState, Resume};
 use highwater_shards::log::disk::FileNo;
 use highwater_shards::log::journal::LogPosition;
 use highwater_shards::mail::{FromControl, ToControl};
@@ -40,6 +41,8 @@ use crate::config::{Config, CorePlan};
 use crate::control::ShardLoad;
 use crate::metadata::image::Image;
 use crate::runtime::fronts::Fronts;
+
+type Damaged = BTreeMap<PartitionId, Damage>;
 
 const MAKING: &str = "resharding";
 const MADE: &str = "resharded";
@@ -71,6 +74,9 @@ pub(super) fn reshard(
         put_in_place(root, data_dir).map_err(failed)?;
     }
     let before = data_dir.journals().map_err(failed)?;
+    // The folders of the last shards may be lost. Their logs are then recovered from their segments.
+    let had = image.local_shards().map(|(_, shard)| shard.0 + 1).max().filter(|&had| had <= shards);
+    let before = before.max(had.unwrap_or(0));
     if before == 0 || before == shards {
         return Ok(());
     }
@@ -84,9 +90,9 @@ pub(super) fn reshard(
     let mut setups = shard_setups(config, &plan, data_dir, image, &[])?;
     setups.iter_mut().for_each(|setup| setup.listen.clear());
     stop_in_order(start(setups)?)?;
-    let logs = collect(data_dir, before)?;
+    let (logs, damaged) = collect(data_dir, before)?;
     let count = logs.len();
-    write(&root.join(MAKING), deal(logs, image, shards)).map_err(failed)?;
+    write(&root.join(MAKING), deal(logs, image, shards), &damaged).map_err(failed)?;
     fs::rename(root.join(MAKING), root.join(MADE)).and_then(|()| sync(root)).map_err(failed)?;
     put_in_place(root, data_dir).map_err(failed)?;
     image.clear_local_shards();
@@ -119,21 +125,24 @@ fn stop_in_order(mut shards: Shards<Fronts>) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// Returns the state of every partition log listed in the shards' checkpoints, sorted by partition.
-fn collect(data_dir: &DataDir, shards: u16) -> Result<Vec<LogState>, NodeError> {
-    let mut logs = Vec::new();
+/// Returns the state of every partition log listed in the shards' checkpoints, sorted by partition, and what the logs
+/// lack.
+fn collect(data_dir: &DataDir, shards: u16) -> Result<(Vec<LogState>, Damaged), NodeError> {
+    let (mut logs, mut damaged) = (Vec::new(), Damaged::new());
     for shard in (0..shards).map(ShardId) {
         let path = data_dir.journal_of(shard).join("checkpoint");
         let unusable = |why: String| NodeError::Reshard(format!("{}: {why}", path.display()));
         let bytes = fs::read(&path).map_err(|e| unusable(e.to_string()))?;
-        let checkpoint = Checkpoint::parse(&bytes).map_err(|e| unusable(e.to_string()))?;
+        let (checkpoint, damage) =
+            Checkpoint::parse_with_damage(&bytes).map_err(|e| unusable(e.to_string()))?;
         if !matches!(checkpoint.resume, Resume::Clean { .. }) {
             return Err(unusable("the shard stopped without moving everything to segments".into()));
         }
         logs.extend(checkpoint.logs);
+        damaged.extend(damage);
     }
     logs.sort_unstable_by_key(|log| log.partition);
-    Ok(logs)
+    Ok((logs, damaged))
 }
 
 /// Distributes the sorted logs over the shards by the rule that places new partitions.
@@ -148,18 +157,22 @@ fn deal(logs: Vec<LogState>, image: &Image, shards: u16) -> Vec<Vec<LogState>> {
 }
 
 /// Durably creates a journal folder for each new shard. Each folder contains only a checkpoint.
-fn write(root: &Path, hands: Vec<Vec<LogState>>) -> io::Result<()> {
+fn write(root: &Path, hands: Vec<Vec<LogState>>, damaged: &Damaged) -> io::Result<()> {
     fs::create_dir(root)?;
     fs::write(root.join(COUNT), hands.len().to_string())?;
     File::open(root.join(COUNT))?.sync_all()?;
     for (shard, logs) in (0..).map(ShardId).zip(hands) {
         let begin = Resume::Clean { end: LogPosition { file: FileNo(0), position: 0 }, sequence: 1 };
         let journal = u64::from_ne_bytes(entropy().map_err(io::Error::other)?);
-        let checkpoint = Checkpoint { shard, journal, incarnation: 0, resume: begin, logs };
+        let mut encoder = Encoder::new(shard, journal, 0);
+        for log in &logs {
+            encoder.log(log);
+            damaged.get(&log.partition).into_iter().for_each(|damage| encoder.damage(log.partition, damage));
+        }
         let folder = root.join(DataDir::journal_name(shard));
         fs::create_dir(&folder)?;
         let mut file = File::create(folder.join("checkpoint"))?;
-        for part in checkpoint.encode() {
+        for part in encoder.finish(begin) {
             file.write_all(&part)?;
         }
         file.sync_all()?;
@@ -263,7 +276,12 @@ mod tests {
                 fs::write(data_dir.journal_of(shard).join("0000000000000000.journal"), "old").unwrap();
             }
             let made = root.join(MADE);
-            write(&made, deal((0..5).map(|index| log(1, index)).collect(), &Image::default(), 2)).unwrap();
+            write(
+                &made,
+                deal((0..5).map(|index| log(1, index)).collect(), &Image::default(), 2),
+                &Damaged::new(),
+            )
+            .unwrap();
             let step = |n: i32| {
                 let first = data_dir.journal_of(ShardId(0));
                 match n {

@@ -59,6 +59,7 @@ pub(super) fn shard_setups(
         ..KafkaConfig::default()
     };
     let producer_expiry = config.cluster.client_limits.producer_id_expiration;
+    let scrub_interval = config.storage.scrub_interval;
     let mut owned = vec![BTreeSet::new(); count];
     for (partition, shard) in image.local_shards() {
         if let Some(owned) = owned.get_mut(usize::from(shard.0)) {
@@ -98,6 +99,7 @@ pub(super) fn shard_setups(
                     Fronts::new(Kafka::new(front).within(memory.of_requests()), for_kafka, &own, shard);
                 Shard::new(shard_config, fronts)
                     .with_producer_expiry(producer_expiry)
+                    .with_repair(scrub_interval)
                     .within(memory.of_connections())
                     .with_producer_bytes_max(memory.of_producers())
             }),

@@ -139,6 +139,7 @@ impl<W: Wire> Plane<W> for ScriptedControl {
             }
             ToControl::Stats { .. }
             | ToControl::AlterIsr { .. }
+            | ToControl::HandOver(_)
             | ToControl::Answer { .. }
             | ToControl::Verify(_)
             | ToControl::Dial { .. } => {}

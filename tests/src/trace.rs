@@ -208,6 +208,7 @@ impl Trace {
                 self.partition(*partition);
                 self.text(&format!("isr refused at {partition_epoch}: {refusal:?}"));
             }
+            FromControl::Repair(directive) => self.text(&format!("{directive:?}")),
             FromControl::CatchUpLimit(limit) => self.word("catch-up limit", limit.as_slice()),
             FromControl::Lease { until } => self.word("lease until", &[until.as_nanos()]),
             FromControl::Verified { numbers, .. } => self.word("verified", numbers),
@@ -232,6 +233,7 @@ impl Trace {
                 self.word("request", &[conn.0, token.0]);
                 self.text(&format!("{request:?}"));
             }
+            ToControl::HandOver(handovers) => self.text(&format!("{handovers:?}")),
             ToControl::AlterIsr { changes } => self.text(&format!("alter {changes:?}")),
             ToControl::Answer { number, answer } => {
                 self.word("answer", &[*number]);

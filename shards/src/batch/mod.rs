@@ -81,9 +81,9 @@ pub const RECORD_SET_BATCHES_MAX: usize = 1024;
 #[cfg_attr(not(internals), doc(hidden))]
 pub const UNPACKED_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-const MAGIC_AT: usize = 16;
+pub(crate) const MAGIC_AT: usize = 16;
 const CRC_AT: usize = 17;
-const MAGIC: u8 = 2;
+pub(crate) const MAGIC: u8 = 2;
 
 /// How the records of a batch are compressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -105,6 +105,9 @@ impl fmt::Display for SegmentName {
     }
 }
 
+/// The bit of a partition index that names the folder for records that were set aside. No partition has it.
+pub(super) const ASIDE: u32 = 1 << 31;
+
 /// The name of a partition's folder, displayed as `<topic id>-<partition index>`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct FolderName(pub PartitionId);
@@ -127,7 +130,8 @@ impl FolderName {
 
 impl fmt::Display for FolderName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.0.topic, self.0.index)
+        let PartitionId { topic, index: PartitionIndex(index) } = self.0;
+        write!(f, "{topic}-{}{}", index & !ASIDE, if index & ASIDE == 0 { "" } else { ".set-aside" })
     }
 }
 
@@ -483,6 +487,13 @@ pub enum DiskError {
     /// Any other I/O error, with its `errno`.
     #[error("I/O error (errno {0})")]
     Io(i32),
+}
+
+impl DiskError {
+    /// Whether a read failed because the bytes are damaged: `EIO`, `EBADMSG` or `EUCLEAN`.
+    pub(super) fn is_rot(self) -> bool {
+        matches!(self, Self::Io(5 | 74 | 117))
+    }
 }
 
 #[cfg(test)]

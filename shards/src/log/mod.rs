@@ -15,6 +15,7 @@
 //! | checkpoint | 2 | 4281d30 |
 //! | checkpoint that names an adopted segment | 3 | 100c05a |
 //! | checkpoint of a shard with transactions | 4 | 756eed4 |
+//! | checkpoint that names damage | 5 | the first after f28f236 |
 //! | segment | 1 | 4281d30 |
 //! | adopted segment and its layout | 1 | 100c05a |
 
@@ -26,6 +27,7 @@ pub mod journal;
 #[cfg(test)]
 mod random;
 pub mod reader;
+mod repair;
 pub mod segment;
 pub mod storage;
 
@@ -34,7 +36,7 @@ pub use journal::inspect;
 
 use disk::{DiskError, FileName, FileNo};
 
-use crate::ids::{Offset, PartitionId};
+use crate::ids::{LeaderEpoch, Offset, PartitionId};
 
 /// Identifies a partition's log within its shard. A slot is never reused while the process runs, even after its log is
 /// deleted.
@@ -73,6 +75,16 @@ pub enum Note {
     Dropped,
 }
 
+/// A journal entry that records what a replica knows about its log, and changes no record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Mark {
+    /// The replica's high watermark.
+    Committed(Offset),
+    /// The log holds everything up to the start of this leader epoch.
+    Joined(LeaderEpoch),
+}
+
 /// The reason why a shard cannot continue. The process then ends with the exit status for storage failures.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -104,8 +116,8 @@ pub enum FatalReason {
     /// Recovery found that a flushed part of the journal is corrupt or missing.
     #[error(
         "journal {file}: damaged at byte {position}, which had been flushed (chunk {sequence}): acknowledged \
-         records would be lost. Restore the file from a copy, or start with `storage.recovery: truncate` to \
-         accept the loss of what follows"
+         records are missing on this node. Start with `storage.recovery: repair`, which keeps what follows the \
+         damage and fetches the rest from other replicas"
     )]
     JournalDamaged {
         /// The corrupt or missing journal file.
@@ -151,7 +163,7 @@ pub enum FatalReason {
     /// A segment lacks records that the checkpoint refers to.
     #[error(
         "{file}: damaged at byte {position}: {what}. Records that the checkpoint refers to are missing. Restore the \
-         file from a copy, or delete the partition's folder and the shard's checkpoint to rebuild from what is left"
+         file from a copy"
     )]
     SegmentDamaged {
         /// The damaged segment file.
@@ -163,9 +175,8 @@ pub enum FatalReason {
     },
     /// Recovery found a gap in the offsets of a partition's log.
     #[error(
-        "partition {partition}: records from offset {end} up to {found} are missing, so acknowledged records would \
-         be lost. Restore the partition's folder from a copy, or start with `storage.recovery: truncate` to accept \
-         the loss of what follows"
+        "partition {partition}: records from offset {end} up to {found} are missing on this node. Start with \
+         `storage.recovery: repair`, which keeps the records after them and fetches these from other replicas"
     )]
     LogDamaged {
         /// The partition whose records are missing.

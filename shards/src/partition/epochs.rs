@@ -33,6 +33,16 @@ impl EpochCache {
         self.entries.push(Entry { epoch, start });
     }
 
+    /// Records that the batch at `base` has `epoch`, although later offsets are known already.
+    pub(super) fn correct(&mut self, epoch: LeaderEpoch, base: Offset) {
+        if self.epoch_of(base) != Some(epoch) {
+            self.entries
+                .retain(|e| (e.epoch < epoch && e.start < base) || (e.epoch > epoch && e.start > base));
+            let at = self.entries.partition_point(|e| e.epoch < epoch);
+            self.entries.insert(at, Entry { epoch, start: base });
+        }
+    }
+
     /// Returns each leader epoch with its first offset, in ascending order, for a checkpoint.
     pub fn to_list(&self) -> Vec<(LeaderEpoch, Offset)> {
         self.entries.iter().map(|e| (e.epoch, e.start)).collect()

@@ -53,7 +53,10 @@ impl Partition {
         base: Offset,
         settled: Offset,
     ) {
-        self.producers.record_sparing(now, header, base, settled, |id| is_open(self.ledger.as_deref(), id));
+        if self.derived_end.is_none() {
+            self.producers
+                .record_sparing(now, header, base, settled, |id| is_open(self.ledger.as_deref(), id));
+        }
     }
 
     pub(crate) fn footprint(&self) -> Footprint {

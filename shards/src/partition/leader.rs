@@ -20,6 +20,7 @@ pub(super) struct Leader {
     /// not know which records were committed by earlier leaders (rules R3 and R16 in `shards/README.md`).
     pub epoch_start: Offset,
     pub in_sync: InSync,
+    pub join: Join,
     /// The producers with a transaction that the coordinator verified in this leader epoch. An entry is removed when
     /// the transaction's commit or abort marker is appended.
     pub verified: BTreeMap<ProducerId, ProducerEpoch>,
@@ -28,6 +29,17 @@ pub(super) struct Leader {
     pub marked: BTreeMap<ProducerId, Stamp>,
     /// New producers whose first batch has arrived, but is not in the log yet.
     pub starting: BTreeMap<ProducerId, ProducerEpoch>,
+}
+
+/// Whether a leader's disk says that it has joined its epoch. Until a quorum's disks say so, the records of earlier epochs
+/// could lose a later comparison of logs, so they are not committed (rule R36).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Join {
+    /// The replicas do not compare their logs.
+    Unneeded,
+    /// The journal write with this sequence number will say so.
+    Flushing(u64),
+    Durable,
 }
 
 /// The leader's response to a subscription request.
@@ -60,6 +72,7 @@ impl Partition {
             epoch,
             epoch_start: self.ends.log,
             in_sync,
+            join: Join::Unneeded,
             verified: BTreeMap::new(),
             marked: BTreeMap::new(),
             starting: BTreeMap::new(),
@@ -185,7 +198,12 @@ impl Partition {
         if !leader.in_sync.has_quorum(self.config.isr_min) {
             return;
         }
-        if let Some(end) = leader.in_sync.common_end(self.config.durability) {
+        let has_joined = |end: &Offset| match leader.join {
+            Join::Unneeded => true,
+            Join::Flushing(_) => false,
+            Join::Durable => *end >= leader.epoch_start,
+        };
+        if let Some(end) = leader.in_sync.common_end(self.config.durability).filter(has_joined) {
             self.high_watermark = self.high_watermark.max(end);
         }
     }

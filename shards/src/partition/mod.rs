@@ -4,6 +4,7 @@
 //! the records, and the shard sends the responses. `leader.rs` implements the leader role, and `follower.rs` the
 //! follower role. The numbered rules that comments cite, such as R11, are in the crate's README.
 
+pub(crate) mod election;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod epochs;
 #[cfg_attr(not(internals), doc(hidden))]
@@ -14,6 +15,7 @@ pub mod isr;
 pub mod leader;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod producers;
+mod standing;
 mod transactions;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod waiters;
@@ -65,6 +67,16 @@ pub struct Partition {
     pub(crate) producer_expiry: Duration,
     ledger: Option<Box<Ledger>>,
     is_fully_replicated: bool,
+    /// The newest leader epoch whose start the log has reached, and the log end that it needs for that. The epoch of the
+    /// last record may be newer.
+    joined: Option<(LeaderEpoch, Offset)>,
+    /// Whether the partition has other replicas, and all of them say how complete their logs are.
+    pub(crate) compares: bool,
+    /// Whether the replica has been in the ISR since its node started, and so has shown that it lost nothing.
+    pub(crate) is_proven: bool,
+    /// See [`Damage::derived_end`](crate::log::checkpoint::Damage::derived_end).
+    derived_end: Option<Offset>,
+    pub(crate) removal: standing::Removal,
     log_start: Offset,
     ends: Ends,
     high_watermark: Offset,
@@ -158,6 +170,11 @@ impl Partition {
             producer_expiry: producers::EXPIRY,
             ledger: None,
             is_fully_replicated: false,
+            joined: None,
+            compares: false,
+            is_proven: false,
+            derived_end: None,
+            removal: standing::Removal::default(),
             log_start: Offset::ZERO,
             ends: Ends::default(),
             high_watermark: Offset::ZERO,
@@ -258,6 +275,8 @@ impl Partition {
         self.epochs = EpochCache::from_list(&state.epochs);
         self.producers = Producers::from_list(now, &state.producers, &state.superseded);
         self.ledger.clone_from(&state.ledger);
+        self.joined = state.epochs.last().copied();
+        self.removal.removed = state.cleaned;
     }
 
     /// Saves the replica's high watermark, leader epochs, producers and transactions in `state` for a checkpoint.
@@ -265,6 +284,9 @@ impl Partition {
     pub fn note(&self, state: &mut LogState) {
         state.high_watermark = self.high_watermark;
         state.epochs = self.epochs.to_list();
+        // The joined epoch is stored as one that has no records yet.
+        let joined = self.joined.filter(|&(epoch, _)| Some(epoch) > self.epochs.latest());
+        state.epochs.extend(joined.map(|(epoch, _)| (epoch, self.ends.log)));
         state.producers = self.producers.to_list();
         state.superseded = self.producers.superseded(self.settled());
         state.ledger.clone_from(&self.ledger);
@@ -296,6 +318,17 @@ impl Partition {
 
     /// Adjusts the replica's state to a log that was truncated to `end`.
     pub fn cut(&mut self, end: Offset) {
+        // A later leader has all that an earlier one had committed, so the log still has that, unless it is emptied.
+        let joined = self.joined_epoch().filter(|_| end > self.log_start);
+        self.rewind(end);
+        self.joined = joined.map(|epoch| (epoch, self.ends.log));
+    }
+
+    /// Like [`Self::cut`], for records that were lost, and not truncated on a leader's word.
+    pub(crate) fn rewind(&mut self, end: Offset) {
+        self.joined = self.joined.filter(|&(_, needed)| needed <= end);
+        self.derived_end = self.derived_end.filter(|&derived| derived < end);
+        self.removal.cut(end);
         self.ends = Ends { log: self.ends.log.min(end), flushed: self.ends.flushed.min(end) };
         self.log_start = self.log_start.min(end);
         self.high_watermark = self.high_watermark.min(end);
@@ -330,6 +363,9 @@ impl Partition {
     /// Transactions whose records are now deleted are forgotten. Set `is_noted` if the restored checkpoint has already
     /// forgotten them.
     pub fn replay_start(&mut self, start: Offset, is_noted: bool) {
+        if !is_noted {
+            self.skip_derived(start);
+        }
         self.log_start = self.log_start.max(start);
         // A log that ended before `start` is now empty and continues at `start`.
         self.ends.log = self.ends.log.max(self.log_start);
@@ -343,7 +379,7 @@ impl Partition {
 
     /// Ends recovery, and clamps the restored state to the recovered log end offset.
     pub fn recovered(&mut self) {
-        self.cut(self.ends.log);
+        self.rewind(self.ends.log);
         self.high_watermark = self.high_watermark.max(self.log_start);
     }
 

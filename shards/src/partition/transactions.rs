@@ -40,6 +40,9 @@ impl Partition {
     /// Registers a transactional batch that was appended. Also forgets the aborted transactions that ended before the
     /// offset `compacted`, because compaction has removed their records.
     pub fn record_transactional(&mut self, entry: Entry, compacted: Offset) {
+        if self.derived_end.is_some() {
+            return;
+        }
         let settled = self.settled();
         let ledger = self.ledger.get_or_insert_default();
         ledger.record(entry, settled);

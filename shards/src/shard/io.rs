@@ -13,6 +13,7 @@ use crate::ids::{ConnId, NodeId, RegistrationEpoch, ShardId};
 pub use crate::log::FatalReason;
 use crate::log::disk::{DiskEvent, DiskOp};
 use crate::mail::{FromControl, IsrChange, ShardMail, ToControl};
+use crate::repair::Handover;
 
 /// An event that a driver passes to its shard.
 #[derive(Debug)]
@@ -168,6 +169,7 @@ pub enum Output<F: Front> {
 #[derive(Debug)]
 pub(super) enum Out {
     AlterIsr(Vec<IsrChange>),
+    HandOver(Vec<Handover>),
     Dial { node: NodeId, shard: ShardId },
     Send { conn: ConnId, parts: Vec<Bytes> },
     Receive { conn: ConnId, on: bool },
@@ -178,6 +180,7 @@ impl<F: Front> From<Out> for Output<F> {
     fn from(out: Out) -> Self {
         match out {
             Out::AlterIsr(changes) => Self::Control(ToControl::AlterIsr { changes }),
+            Out::HandOver(handovers) => Self::Control(ToControl::HandOver(handovers)),
             Out::Dial { node, shard } => Self::Control(ToControl::Dial { node, shard }),
             Out::Send { conn, parts } => Self::Send { conn, parts },
             Out::Receive { conn, on } => Self::Receive { conn, on },

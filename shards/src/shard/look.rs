@@ -62,6 +62,7 @@ impl<F: Front> Shard<F> {
             bytes_appended: stats.bytes_appended,
             bytes_read: stats.bytes_read,
             damaged_batches: replicas.storage.stats().damaged_batches,
+            repair: self.replication.repair_stats(replicas),
             replicas: replicas.partitions.taken().map(replica).collect(),
             streams: self.replication.observe(now, replicas),
             traces,

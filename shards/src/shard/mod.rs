@@ -25,7 +25,7 @@ pub use look::ReplicaLook;
 
 use crate::front::{Certified, ClientCertificate, Front};
 use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId};
-use crate::log::journal::{Cut, RecoveryReport};
+use crate::log::journal::{Cut, OnDamage, RecoveryReport};
 use crate::log::storage::{StorageConfig, StorageEvent, StorageReport};
 use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token};
 use crate::observation::Observation;
@@ -229,6 +229,14 @@ impl<F: Front> Shard<F> {
         self
     }
 
+    /// Makes the shard note damage and repair it from other replicas, and read all its segments once in `scrub_every`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_repair(mut self, scrub_every: Option<Duration>) -> Self {
+        self.replicas.storage.repair(scrub_every);
+        self
+    }
+
     fn on_control(&mut self, message: FromControl<F::View, F::Reply>) {
         match message {
             FromControl::Delta { revision, view, assign, unassign } => {
@@ -242,9 +250,7 @@ impl<F: Front> Shard<F> {
                 self.replication.set_throttles(self.front.throttles(&view));
                 self.replicas.topics = Some(Box::new(Seen::<F>(view.clone())));
                 self.view = Some(view);
-                for assignment in &assign {
-                    self.replication.assign(&mut self.replicas, assignment);
-                }
+                self.replication.assign_all(&mut self.replicas, &assign);
                 for partition in unassign {
                     self.replication.unassign(&mut self.replicas, partition);
                 }
@@ -283,6 +289,7 @@ impl<F: Front> Shard<F> {
                 self.replicas.on_lease(until);
             }
             FromControl::CatchUpLimit(limit) => self.replication.set_catch_up_limit(limit),
+            FromControl::Repair(directive) => self.replication.on_directive(&mut self.replicas, directive),
         }
     }
 
@@ -351,13 +358,14 @@ impl<F: Front> Shard<F> {
                     replicas.replay_note(slot, note, is_noted);
                 }
                 StorageEvent::Recovered(report) => {
-                    log_recovery(self.config.shard, &report);
+                    log_recovery(&self.config, &report);
                     replicas.on_recovered();
                     let partitions = replicas.partitions.ids();
                     self.outputs.push_back(Output::Control(ToControl::Recovered { partitions }));
                 }
                 StorageEvent::Flushed { upto } => {
                     replicas.on_flushed(upto);
+                    self.replication.on_flushed(replicas, upto);
                     // Followers get their part of the new room before the queued appends do.
                     self.replication.on_log_progress(replicas);
                 }
@@ -372,9 +380,14 @@ impl<F: Front> Shard<F> {
                 StorageEvent::FoundBatch { ticket, result } => {
                     replicas.on_read(ticket, result.map(|batch| batch.into_iter().collect()));
                 }
+                StorageEvent::Repair(slot, event) => self.replication.on_repair_event(replicas, slot, event),
                 StorageEvent::Stopped => self.on_storage_stopped(),
                 StorageEvent::Fatal(reason) => self.outputs.push_back(Output::Fatal(reason)),
             }
+        }
+        while let Some((slot, why, result)) = self.replicas.repair_reads.pop_front() {
+            is_any = true;
+            self.replication.on_repair_read(&mut self.replicas, slot, why, result);
         }
         while let Some((to, partition, op)) = self.replicas.next_admitted() {
             is_any = true;
@@ -420,6 +433,7 @@ impl<F: Front> Shard<F> {
             connections_closed: self.clients.closed_by_reason(),
             replication: self.replication.stats(&self.replicas),
             followers: self.replication.follower_stats(&self.replicas),
+            repair: self.replication.repair_stats(&self.replicas),
             front: self.front.stats(),
             logins: self.front.logins(),
             ..self.replicas.snapshot()
@@ -516,14 +530,16 @@ impl<F: Front> Machine for Shard<F> {
     }
 }
 
-fn log_recovery(shard: ShardId, report: &StorageReport) {
+fn log_recovery(config: &ShardConfig, report: &StorageReport) {
+    let shard = config.shard;
     let StorageReport { start, logs, segments, entries, damaged_logs, journal } = *report;
     let RecoveryReport { files, chunks, bytes, cut, .. } = journal;
     tracing::info!(%shard, ?start, logs, segments, entries, files, chunks, bytes, "logs recovered");
     if damaged_logs > 0 {
         tracing::error!(%shard, damaged_logs, "acknowledged records were lost, as `storage.recovery: truncate` allows");
     }
-    if let Some(Cut { file, position, reason, bytes_after, damaged }) = cut {
+    let is_salvaged = |cut: &Cut| cut.damaged && config.storage.journal.on_damage == OnDamage::Repair;
+    if let Some(Cut { file, position, reason, bytes_after, damaged }) = cut.filter(|cut| !is_salvaged(cut)) {
         let loss = if damaged {
             "acknowledged records were lost with it, as `storage.recovery: truncate` allows"
         } else {

@@ -61,13 +61,13 @@ pub struct Fields<'a> {
 }
 
 impl Fields<'_> {
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], StreamError> {
+    pub(super) fn take<const N: usize>(&mut self) -> Result<[u8; N], StreamError> {
         let bytes = self.frame[self.at..].first_chunk().ok_or(StreamError::CutShort)?;
         self.at += N;
         Ok(*bytes)
     }
 
-    fn u8(&mut self) -> Result<u8, StreamError> {
+    pub(super) fn u8(&mut self) -> Result<u8, StreamError> {
         self.take().map(u8::from_be_bytes)
     }
 
@@ -75,7 +75,7 @@ impl Fields<'_> {
         self.take().map(u16::from_be_bytes)
     }
 
-    fn u32(&mut self) -> Result<u32, StreamError> {
+    pub(super) fn u32(&mut self) -> Result<u32, StreamError> {
         self.take().map(u32::from_be_bytes)
     }
 
@@ -83,7 +83,7 @@ impl Fields<'_> {
         self.take().map(u64::from_be_bytes)
     }
 
-    fn offset(&mut self) -> Result<Offset, StreamError> {
+    pub(super) fn offset(&mut self) -> Result<Offset, StreamError> {
         let offset = self.u64()?;
         if i64::try_from(offset).is_err() {
             return Err(StreamError::Impossible("an offset of 2^63 or more"));
@@ -99,7 +99,7 @@ impl Fields<'_> {
         Ok(LeaderEpoch(epoch))
     }
 
-    fn handle(&mut self) -> Result<Handle, StreamError> {
+    pub(super) fn handle(&mut self) -> Result<Handle, StreamError> {
         self.u32().map(Handle)
     }
 
@@ -111,7 +111,7 @@ impl Fields<'_> {
         Ok(ReadEnds { high_watermark, log_start })
     }
 
-    fn bytes(&mut self) -> Result<Bytes, StreamError> {
+    pub(super) fn bytes(&mut self) -> Result<Bytes, StreamError> {
         let len = self.u32()? as usize;
         if len > self.frame.len() - self.at {
             return Err(StreamError::CutShort);

@@ -57,7 +57,7 @@ impl Encoder {
     }
 
     /// Adds one message. `kind` is its first byte, and `put` writes its fields.
-    fn put(&mut self, kind: u8, put: impl FnOnce(&mut BytesMut)) {
+    pub(super) fn put(&mut self, kind: u8, put: impl FnOnce(&mut BytesMut)) {
         if self.len == 0 {
             self.open.put_bytes(0, PREFIX);
         }
@@ -68,7 +68,7 @@ impl Encoder {
     }
 
     /// Adds `part` to the frame without copying it.
-    fn put_part(&mut self, part: Bytes) {
+    pub(super) fn put_part(&mut self, part: Bytes) {
         self.len += part.len();
         let open = self.open.split();
         if self.first.is_none() {

@@ -22,13 +22,15 @@
 //! Watermark   20   handle u32, high_watermark u64, log_start u64
 //! ```
 //!
-//! In `Refused`, `a` and `b` hold the fields of the `Refusal` variant, and are zero if unused.
+//! In `Refused`, `a` and `b` hold the fields of the `Refusal` variant, and are zero if unused. Releases that repair
+//! exchange further messages; see `repair.rs`.
 //!
 //! Decoding allocates nothing: messages are read one by one in place, and record bytes
 //! share the frame's memory. Nothing that a peer sends can make the decoder panic.
 
 mod decode;
 mod encode;
+mod repair;
 #[cfg(test)]
 mod tests;
 
@@ -41,6 +43,7 @@ use crate::mail::ReadEnds;
 
 pub use decode::{Message, Messages};
 pub use encode::Encoder;
+pub(crate) use repair::{Repair, Standing, Supply, Terms, Want, WithRepair};
 
 /// Largest frame that a shard accepts from a peer, in bytes. Frames are normally far smaller, but one large batch makes
 /// a large frame.

@@ -167,6 +167,15 @@ pub(super) const KEYS: &[Key] = &[
         ]
     ),
     key!(
+        "cluster.replication.election_wait_ms",
+        ms(0, 366 * 24 * 3_600_000),
+        |c| c.cluster.replication.election_wait,
+        [
+            "How long a node that is elected after a crash waits for a second replica to compare its log with. After that it",
+            "leads unless it knows of damage, and records that its disk has lost unnoticed are lost.",
+        ]
+    ),
+    key!(
         "cluster.replication.stream_credit_bytes",
         size(MIB, GIB, 1),
         |c| c.cluster.replication.stream_credit_bytes,

@@ -174,7 +174,8 @@ impl Words for CleanupPolicy {
 }
 
 impl Words for OnDamage {
-    const ALL: &'static [(&'static str, Self)] = &[("stop", Self::Refuse), ("truncate", Self::Truncate)];
+    const ALL: &'static [(&'static str, Self)] =
+        &[("repair", Self::Repair), ("stop", Self::Refuse), ("truncate", Self::Truncate)];
 }
 
 impl Words for Routing {

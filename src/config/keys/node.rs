@@ -79,9 +79,15 @@ pub(super) const KEYS: &[Key] = &[
         words::<OnDamage>(),
         |c| c.storage.recovery,
         [
-            "What to do when acknowledged bytes of the journal are damaged at start: `stop`, so that they can be restored,",
-            "or `truncate`, which gives up what follows the damage. A torn write at the end is cut either way.",
+            "What to do when acknowledged bytes of the journal are damaged at start. `repair` keeps all that can be read and",
+            "fetches the rest from other replicas. `stop` does not start. `truncate` gives up all that follows the damage.",
         ]
+    ),
+    key!(
+        "storage.scrub_interval_ms",
+        Or("none", ms(1000, 366 * 24 * 3_600_000)),
+        |c| c.storage.scrub_interval,
+        ["The time in which the scrubber reads every segment once, to find damage before a consumer does.",]
     ),
     key!(
         "storage.checkpoint_bytes",

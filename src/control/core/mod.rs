@@ -19,6 +19,7 @@ mod lease;
 mod propose;
 mod publish;
 mod readiness;
+mod repair;
 mod stop;
 mod transactions;
 
@@ -35,6 +36,7 @@ use self::gather::Gather;
 use self::isr::IsrProposals;
 use self::propose::{Proposed, Retry};
 use self::publish::Publications;
+use self::repair::Comparisons;
 use self::transactions::{Relay, Then};
 use super::io::{ControlFatal, Input, LocalId, Output, ProposalId};
 use super::lease::Times;
@@ -131,6 +133,7 @@ pub struct Control {
     /// State of the controller's task that reassigns the replicas of removed nodes.
     refill: Refill,
     isr_proposals: IsrProposals,
+    comparisons: Comparisons,
     /// When this node's partition leadership lease expires; `None` until the first lease is granted.
     lease: Option<Instant>,
     /// Time of the last input.
@@ -271,6 +274,7 @@ impl Control {
             review: Review::default(),
             refill: Refill::default(),
             isr_proposals: IsrProposals::default(),
+            comparisons: Comparisons::default(),
             lease: None,
             now: Instant::ZERO,
             wall: (Instant::ZERO, 0),
@@ -477,6 +481,9 @@ impl Control {
             ToControl::Answer { number, answer } => self.on_shard_answer(number, answer),
             ToControl::Verify(verifications) => self.on_verifications(shard, verifications),
             ToControl::AlterIsr { changes } => self.on_isr_proposals(changes),
+            ToControl::HandOver(all) => {
+                self.comparisons.handovers.extend(all.into_iter().map(|h| (h.partition, h)))
+            }
             // The driver collects the counters; no decision depends on them.
             ToControl::Stats { .. } => {}
             // The driver opens the connection.

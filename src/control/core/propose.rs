@@ -59,6 +59,7 @@ enum Own {
     Defaults,
     ReserveIds,
     AlterIsr,
+    HandOver,
     Groups,
     Review,
     Refill,
@@ -141,8 +142,8 @@ impl Control {
         let looks = stays && self.leads() && !self.retry.waits;
         let reviews = looks && (self.review.is_due() || self.refill.is_due(&self.image));
         let takes_requests = stays && !self.queue.is_empty() && !self.is_congested();
-        let isr_proposals =
-            self.phase != Phase::Departing && !self.isr_proposals.is_empty() && !self.retry.waits;
+        let of_shards = !self.isr_proposals.is_empty() || !self.comparisons.handovers.is_empty();
+        let isr_proposals = self.phase != Phase::Departing && of_shards && !self.retry.waits;
         let groups = !self.retry.waits && self.groups.wants_to_store();
         if own.is_empty() && !reviews && !isr_proposals && !groups {
             if !takes_requests {
@@ -401,6 +402,9 @@ impl Control {
         if let Some(command) = self.isr_proposals.command(node, epoch, &self.image, room) {
             proposed.own.push((Own::AlterIsr, draft.add(command)));
         }
+        if let Some(command) = self.handover_command(ENTRY_BYTES_MAX.saturating_sub(draft.bytes)) {
+            proposed.own.push((Own::HandOver, draft.add(command)));
+        }
     }
 
     pub(super) fn on_own_entry(&mut self, proposed: Proposed, outcomes: Vec<Outcome>) {
@@ -462,6 +466,8 @@ impl Control {
             | (Own::TakeControl, Outcome::ControlTaken(_))
             | (Own::Defaults, Outcome::ClusterConfigSet(_))
             | (Own::Listeners, Outcome::NodeConfigSet(_))
+            // The shard learns the result from its next assignment.
+            | (Own::HandOver, Outcome::Elected(_))
             // A later pass looks again at partitions that could not be changed.
             | (Own::Review, Outcome::Elected(_) | Outcome::Reassigned(_))
             | (Own::Refill, Outcome::Reassigned(_) | Outcome::NodeRemoved(_)) => {}
@@ -520,6 +526,7 @@ impl Control {
                 Own::Refill => self.refill.restart(),
                 Own::Review => self.review.restart(),
                 Own::Register
+                | Own::HandOver
                 | Own::Listeners
                 | Own::Unfence
                 | Own::TakeControl

@@ -330,11 +330,13 @@ impl Control {
         for (partition, shard) in unassign {
             unassigns[usize::from(shard.0)].push(partition);
         }
+        self.tell_peers(&view);
         self.tell_nodes(&view);
         let revision = view.revision;
         self.publications.told.push_back(revision);
         self.publications.told_last = revision;
         for ((shard, assign), unassign) in self.shard_ids().zip(assigns).zip(unassigns) {
+            self.tell_elected(shard, &view, &assign);
             let message = FromControl::Delta { revision, view: view.clone(), assign, unassign };
             self.outputs.push_back(Output::ToShard { shard, message });
         }

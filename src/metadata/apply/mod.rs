@@ -4,6 +4,7 @@
 //! every node and at every replay. This module therefore never reads the clock, this node's config file or its
 //! partition-to-shard mapping.
 
+mod handover;
 mod isr;
 mod nodes;
 mod partitions;
@@ -73,7 +74,7 @@ pub enum Outcome {
     NodeConfigSet(Result<(), Refusal>),
     /// One result per partition of [`Command::AlterIsr`].
     IsrAltered(Vec<Result<(), Refusal>>),
-    /// One result per partition of [`Command::ElectLeaders`].
+    /// One result per partition of [`Command::ElectLeaders`] or [`Command::HandOver`].
     Elected(Vec<Result<(), Refusal>>),
     /// One result per partition of [`Command::Reassign`].
     Reassigned(Vec<Result<(), Refusal>>),
@@ -137,6 +138,9 @@ impl Image {
             }
             Command::AlterIsr(alter) => Outcome::IsrAltered(self.alter_isr(alter, delta)),
             Command::ElectLeaders(elect) => Outcome::Elected(self.elect_leaders(elect, delta)),
+            Command::HandOver(all) => {
+                Outcome::Elected(all.iter().map(|one| self.hand_over(one, delta)).collect())
+            }
             Command::Reassign(topics) => Outcome::Reassigned(
                 topics
                     .iter()

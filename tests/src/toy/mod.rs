@@ -456,6 +456,7 @@ impl Toy {
             | FromControl::Op { .. }
             | FromControl::Nodes(_)
             | FromControl::IsrRefused { .. }
+            | FromControl::Repair(_)
             | FromControl::CatchUpLimit(_)
             | FromControl::Verified { .. }
             | FromControl::Lease { .. } => {}

@@ -133,6 +133,12 @@ impl Views {
         }
     }
 
+    /// Drops what is cached of a segment, so that the next read sees its files.
+    pub fn forget(&mut self, name: SegmentName) {
+        self.cached.retain(|(cached, ..)| *cached != name);
+        self.cached_bytes = self.cached.iter().map(|(.., frames)| frames.len()).sum();
+    }
+
     /// Handles a disk completion, and resumes the request that was waiting for it. If no request was waiting, returns
     /// `event` unchanged.
     pub fn handle(&mut self, event: DiskEvent, wall_ms: i64) -> Progress {

@@ -7,6 +7,8 @@ mod format;
 #[cfg(test)]
 mod tests;
 
+use std::ops::Range;
+
 pub use super::journal::Resume;
 pub use format::{BadCheckpoint, CHECKPOINT_MAGIC, Encoder};
 
@@ -59,6 +61,21 @@ pub struct LogState {
     pub superseded: Vec<Superseded>,
     /// The log's transactions, or `None` if it never had any.
     pub ledger: Option<Box<Ledger>>,
+}
+
+/// What a log is known to lack.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Damage {
+    /// The offsets that cannot be read, in order. An empty range lies in a segment that is damaged and lacks no record.
+    pub holes: Vec<Range<Offset>>,
+    /// The offset from which the log's batches are not reflected in its producers and transactions, because a hole
+    /// came first.
+    pub derived_end: Option<Offset>,
+    /// Whether records after the log's end may have been lost with a part of the journal.
+    pub is_tail_suspect: bool,
+    /// Whether the log start was lost with the checkpoint. A hole at the start may then be records that were deleted.
+    pub is_start_unknown: bool,
 }
 
 /// A partition's state for one idempotent producer, used to detect duplicate and out-of-order batches.

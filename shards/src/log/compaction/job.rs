@@ -59,6 +59,8 @@ pub struct Cleaning {
     /// The latest pending delete horizon among the batches that stay, and whether this job has set it. One that this
     /// job has set ranks higher, because an older one may stem from a longer `delete.retention.ms`.
     horizon: Option<(bool, i64)>,
+    /// The end of the first batch whose expired tombstones or marker stay for the sake of other replicas.
+    held: Option<Offset>,
     /// The remaining rate-limit budget, in bytes. It goes negative if a step overspends. The job then waits for more
     /// credit.
     credit: i64,
@@ -150,6 +152,7 @@ impl Cleaning {
             batch_bytes_max: limits.batch_bytes_max,
             ledger: Ledger::default(),
             removes_markers: false,
+            removable: Offset(u64::MAX),
             unmarked: BTreeSet::new(),
         };
         let done = Done {
@@ -180,6 +183,7 @@ impl Cleaning {
             scratch: Scratch::default(),
             is_behind_whole: false,
             horizon: None,
+            held: None,
             credit: 0,
             turn: 0,
             done,
@@ -201,6 +205,18 @@ impl Cleaning {
     /// Returns when the tombstones and markers that this job has kept expire, in ms since the epoch.
     pub(crate) fn horizon_ms(&self) -> Option<i64> {
         self.horizon.map(|(_, at_ms)| at_ms)
+    }
+
+    /// Returns the offset up to which all replicas must have compacted before more tombstones or markers can go.
+    pub(crate) fn held(&self) -> Option<Offset> {
+        self.held
+    }
+
+    /// Makes the job keep the tombstones and markers in the batches that end after `offset`.
+    #[must_use]
+    pub(crate) fn removing_below(mut self, offset: Offset) -> Self {
+        self.rule.removable = offset;
+        self
     }
 
     /// Makes the job remove the records of the transactions that `ledger` lists as aborted. If `removes_markers` is
@@ -532,6 +548,9 @@ impl Cleaning {
         let is_set_now = frame.header.delete_horizon_ms().is_none();
         let pending_ms = header.delete_horizon_ms().filter(|&at_ms| is_set_now || at_ms > self.rule.now_ms);
         self.horizon = self.horizon.max(pending_ms.map(|at_ms| (is_set_now, at_ms)));
+        if header.delete_horizon_ms().is_some() && pending_ms.is_none() && frame.end() > self.rule.removable {
+            self.held.get_or_insert(frame.end());
+        }
         output.add(batch, frame.base, frame.end(), max_timestamp_ms(&header, batch));
         if output.buffered_bytes() >= self.window_bytes {
             output.flush(&mut self.todo);

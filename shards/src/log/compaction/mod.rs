@@ -18,7 +18,8 @@
 //!
 //! - The newest record of each key.
 //! - Records that have no key, that come after the dirty part, or whose key is not in the map.
-//! - Tombstones (records with a key but no value), until their delete horizon has passed.
+//! - Tombstones (records with a key but no value), until their delete horizon has passed and every replica has compacted
+//!   its log up to them.
 //! - Transaction markers, while records of their transaction remain or a replica is out of sync. After that, a marker
 //!   expires like a tombstone.
 //! - Batches that have a valid CRC but unreadable records (see [`Done::kept_whole`]).
@@ -54,7 +55,7 @@
 mod due;
 mod job;
 mod keys;
-mod output;
+pub(super) mod output;
 mod stay;
 #[cfg(test)]
 mod tests;

@@ -14,7 +14,7 @@ use crate::ids::{Offset, PartitionId};
 
 /// A queued disk operation. It gets its operation number when it is issued.
 #[derive(Clone, Debug)]
-pub(super) enum Todo {
+pub(in crate::log) enum Todo {
     Read { file: FileName, position: u64, len: u32 },
     Put { file: FileName, position: u64, bytes: Bytes },
     Sync(FileName),
@@ -55,7 +55,7 @@ impl Todo {
 
 /// A segment that is being written.
 #[derive(Debug)]
-pub(super) struct Output {
+pub(in crate::log) struct Output {
     name: SegmentName,
     begun_ms: i64,
     seed: Seed,
@@ -92,7 +92,7 @@ impl Output {
         self.buffer.len()
     }
 
-    fn position(&self) -> u64 {
+    pub fn position(&self) -> u64 {
         self.written + self.buffer.len() as u64
     }
 

@@ -25,6 +25,8 @@ pub(super) struct Rule {
     pub batch_bytes_max: usize,
     pub ledger: Ledger,
     pub removes_markers: bool,
+    /// Tombstones and markers stay in the batches that end after this offset.
+    pub removable: Offset,
     /// The producers whose next commit or abort marker must stay, because records of that transaction survived
     /// compaction.
     pub unmarked: BTreeSet<ProducerId>,
@@ -136,7 +138,7 @@ impl Rule {
             return Fate::AsItIs;
         }
         if header.attributes.is_control() {
-            return self.fate_of_marker(header, batch, header_stays, scratch);
+            return self.fate_of_marker(header, batch, header_stays || frame.end() > self.removable, scratch);
         }
         if header.records == 0 && batch.len() == HEADER_BYTES {
             return if header_stays { Fate::AsItIs } else { Fate::Gone };
@@ -212,7 +214,9 @@ impl Rule {
                         // deletion, or this one has it in the map.
                         let is_settled =
                             offset < self.dirty.start || (newest == Some(offset) && !is_behind_whole);
-                        let goes = is_settled && horizon_ms.is_some_and(|at| at <= self.now_ms);
+                        let goes = is_settled
+                            && frame.end() <= self.removable
+                            && horizon_ms.is_some_and(|at| at <= self.now_ms);
                         tombstones += u32::from(!goes);
                         // If an earlier job has seen this deletion and set no horizon,
                         // it had a reason that is no longer known. So none is set now.

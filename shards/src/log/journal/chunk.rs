@@ -59,6 +59,9 @@
 //! The body holds the new end offset for a truncation, the new start offset for a log start change, and zero for a log
 //! deletion.
 //!
+//! A [`Mark`] is stored as a truncation to an offset of 2^63 or more. That lies beyond every log, so releases that know
+//! no marks replay it without effect. Bit 62 is set for a leader epoch, and clear for a high watermark.
+//!
 //! The CRCs form a chain: each entry's CRC depends on the previous entry's CRC, and the chunk header stores the last
 //! entry's CRC. The chain detects a torn write that leaves a new chunk header in front of old entries from an earlier
 //! incarnation.
@@ -70,9 +73,9 @@
 use bytes::{BufMut, BytesMut};
 
 use crate::batch::{self, BatchHeader, OUTSIDE_CRC_BYTES};
-use crate::ids::{Offset, PartitionId, PartitionIndex, ShardId, TopicId};
-use crate::log::Note;
+use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex, ShardId, TopicId};
 use crate::log::disk::{FileNo, SECTOR};
+use crate::log::{Mark, Note};
 
 /// Maximum length of a chunk in bytes. The journal's configuration must not allow longer chunks.
 pub(super) const CHUNK_BYTES_MAX: u64 = i32::MAX as u64;
@@ -91,6 +94,8 @@ const KIND_BATCH: u8 = 1;
 const KIND_TRUNCATED: u8 = 2;
 const KIND_STARTED: u8 = 3;
 const KIND_DROPPED: u8 = 4;
+const MARK: u64 = 1 << 63;
+const JOINED: u64 = 1 << 62;
 /// Number of leading bytes of a batch entry that the entry's CRC covers. The batch's own CRC covers the rest.
 const BATCH_COVERED_BYTES: usize = ENTRY_HEADER_BYTES + OUTSIDE_CRC_BYTES;
 
@@ -272,6 +277,22 @@ pub(super) fn put_note(out: &mut BytesMut, before: u32, partition: PartitionId, 
     close_entry(out, NOTE_BYTES)
 }
 
+/// Returns the note as which `mark` is stored.
+pub(super) fn note_of(mark: Mark) -> Note {
+    let value = match mark {
+        Mark::Committed(offset) => offset.0.min(JOINED - 1),
+        Mark::Joined(epoch) => JOINED | u64::from(epoch.0),
+    };
+    Note::Truncated { end: Offset(MARK | value) }
+}
+
+fn mark_of(body: u64) -> Option<Mark> {
+    match body ^ MARK {
+        offset @ ..JOINED => Some(Mark::Committed(Offset(offset))),
+        epoch => LeaderEpoch::from_wire(i32::try_from(epoch ^ JOINED).ok()?).map(Mark::Joined),
+    }
+}
+
 fn put_entry_header(out: &mut BytesMut, before: u32, kind: u8, partition: PartitionId, len: u32) {
     let mut h = [0; ENTRY_HEADER_BYTES];
     h[..4].copy_from_slice(&before.to_be_bytes());
@@ -303,11 +324,19 @@ pub(in crate::log) enum Body {
         at: usize,
     },
     Note(Note),
+    Mark(Mark),
+    /// A batch whose records are damaged, in an entry that is otherwise whole.
+    Damaged,
 }
 
 /// Parses the entries of `chunk` into `entries`. `chunk` must hold all bytes of the chunk, starting with its header.
 /// Returns `false` if an entry is missing, incomplete or damaged.
 pub(in crate::log) fn read_entries(header: &ChunkHeader, chunk: &[u8], entries: &mut Vec<Entry>) -> bool {
+    salvage_entries(header, chunk, entries) && entries.iter().all(|entry| entry.body != Body::Damaged)
+}
+
+/// Like [`read_entries`], but accepts a chunk in which only the records of batches are damaged.
+pub(in crate::log) fn salvage_entries(header: &ChunkHeader, chunk: &[u8], entries: &mut Vec<Entry>) -> bool {
     entries.clear();
     let payload_len = header.payload_len as usize;
     let Some(payload) = chunk.get(CHUNK_HEADER_BYTES..CHUNK_HEADER_BYTES + payload_len) else {
@@ -342,12 +371,14 @@ fn read_entry(bytes: &[u8], at: usize, crc: &mut u32) -> Option<(Entry, usize)> 
     }
     let body = bytes[ENTRY_HEADER_BYTES..].get(..len)?;
     let body = match kind {
-        KIND_BATCH => {
-            let header = batch::parse_header(body).ok()?;
-            if header.len as usize != len || header.base().is_none() || !batch::check_crc(body) {
-                return None;
+        KIND_BATCH => match batch::parse_header(body) {
+            Ok(header) if header.len as usize == len && header.base().is_some() && batch::check_crc(body) => {
+                Body::Batch { header, at: at + ENTRY_HEADER_BYTES }
             }
-            Body::Batch { header, at: at + ENTRY_HEADER_BYTES }
+            _ => Body::Damaged,
+        },
+        KIND_TRUNCATED if body.first().is_some_and(|high| high & 0x80 != 0) => {
+            Body::Mark(mark_of(u64::from_be_bytes(body.try_into().ok()?))?)
         }
         _ => {
             let offset = Offset(u64::from_be_bytes(body.try_into().ok()?));
@@ -474,6 +505,7 @@ mod tests {
                     assert_eq!(batch::parse_header(&bytes[at..]), Ok(header));
                 }
                 Body::Note(note) => assert_eq!(note, NOTES[i - 3]),
+                other => panic!("{other:?}"),
             }
         }
     }

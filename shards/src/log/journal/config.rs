@@ -15,6 +15,9 @@ pub enum OnDamage {
     /// Recovery truncates the journal before the damage and continues.
     /// [`RecoveryReport::cut`](super::RecoveryReport::cut) says where.
     Truncate,
+    /// Recovery skips the damage and replays what follows it. The logs note what they lack, so that other replicas can
+    /// supply it.
+    Repair,
 }
 
 /// Identity, size limits and flush settings of one shard's journal.

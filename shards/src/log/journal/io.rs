@@ -6,7 +6,7 @@ use super::position::{Marker, Resume};
 use crate::batch::BatchHeader;
 use crate::ids::{Offset, PartitionId};
 use crate::log::disk::{DiskError, FileNo, OpNo};
-use crate::log::{FatalReason, Lsn, Note};
+use crate::log::{FatalReason, Lsn, Mark, Note};
 
 /// Where the recovery of a journal begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,6 +97,26 @@ pub enum JournalEvent {
         /// The entry's position in the journal.
         lsn: Lsn,
     },
+    /// Recovery has read a [`Mark`].
+    ReplayedMark {
+        /// The partition that the mark is about.
+        partition: PartitionId,
+        /// What the replica knew.
+        mark: Mark,
+        /// The entry's position in the journal.
+        lsn: Lsn,
+    },
+    /// Recovery has skipped damaged entries that had been flushed, as [`OnDamage::Repair`](super::OnDamage::Repair)
+    /// allows.
+    Lost {
+        /// The partition to which they belonged, or `None` if that is not known.
+        partition: Option<PartitionId>,
+        /// No later entry is among them.
+        upto: Lsn,
+    },
+    /// The checkpoint is older than any that this journal can continue. Nothing was replayed, and no other event
+    /// follows. Only with [`OnDamage::Repair`](super::OnDamage::Repair).
+    CheckpointOutdated,
     /// Recovery has ended. All replayed entries are durable, and new ones can be appended.
     Recovered(RecoveryReport),
     /// Every chunk up to `upto` is durable.
@@ -145,8 +165,8 @@ pub struct Cut {
     /// Number of bytes of recognizable journal writes that were discarded after the truncation point. Stale data from
     /// before a file was recycled is excluded.
     pub bytes_after: u64,
-    /// Whether acknowledged batches were lost. This is possible only with
-    /// [`OnDamage::Truncate`](super::OnDamage::Truncate).
+    /// Whether acknowledged batches were lost. This is not possible with
+    /// [`OnDamage::Refuse`](super::OnDamage::Refuse).
     pub damaged: bool,
 }
 

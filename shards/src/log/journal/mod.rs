@@ -40,7 +40,7 @@ use recovery::{Recovery, Step};
 use writer::Writer;
 
 use super::disk::{DiskEvent, DiskOp, FileNo};
-use super::{FatalReason, Lsn, Note};
+use super::{FatalReason, Lsn, Mark, Note};
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::stats::JournalStats;
 use crate::time::Instant;
@@ -100,6 +100,10 @@ impl Journal {
                     self.events.push_back(JournalEvent::Recovered(recovered.report));
                     self.writer = Some(Box::new(Writer::new(self.config, *recovered)));
                     self.phase = Phase::Running;
+                }
+                Ok(Step::Outdated) => {
+                    self.events.push_back(JournalEvent::CheckpointOutdated);
+                    self.phase = Phase::Stopped;
                 }
                 Err(reason) => self.fail(reason),
             },
@@ -223,6 +227,20 @@ impl Journal {
             Some(writer) => writer.note(now, partition, note, urgency),
             None => Err(AppendRefused::NotReady),
         }
+    }
+
+    /// Appends a [`Mark`]. Marks leave the last room on a full disk to notes.
+    pub(super) fn mark(
+        &mut self,
+        now: Instant,
+        partition: PartitionId,
+        mark: Mark,
+        urgency: Urgency,
+    ) -> Result<Noted, AppendRefused> {
+        if self.cannot_grow() {
+            return Err(AppendRefused::Full);
+        }
+        self.note(now, partition, chunk::note_of(mark), urgency)
     }
 
     /// Returns where recovery must start in order to replay everything from `lsn` on. Returns `None` until the journal

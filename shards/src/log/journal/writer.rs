@@ -90,6 +90,8 @@ pub(super) struct Writer {
     /// Where recovery must start if no current journal file holds durable data, as `(position, sequence number)`.
     /// Initially this is the writer's start position. A clean stop sets the field to the journal's end.
     begins: (LogPosition, u64),
+    /// Whether there is damage before `begins`, which no later recovery should meet again.
+    follows_damage: bool,
     /// The current write position in the journal:
     /// - While a chunk (one journal write) is still collecting entries, this is where that chunk begins.
     /// - Otherwise this is where the last chunk ends. The next chunk begins here if it fits into the file.
@@ -153,6 +155,7 @@ impl Writer {
             files: Files::new(&config, recovered.files, recovered.end, flushed),
             filling: Filling::default(),
             begins: (recovered.end, recovered.next_sequence),
+            follows_damage: recovered.report.cut.is_some_and(|cut| cut.damaged),
             next: recovered.end,
             sequence: recovered.next_sequence,
             blocks: Blocks::default(),
@@ -714,7 +717,11 @@ impl Writer {
 
     pub fn resume_from(&self, lsn: Lsn) -> Resume {
         let (end, sequence) = self.begins;
-        self.files.resume_from(lsn.chunk, self.flushed).unwrap_or(Resume::Clean { end, sequence })
+        let is_past = self.follows_damage && lsn >= Lsn { chunk: sequence - 1, entry: u32::MAX };
+        match self.files.resume_from(lsn.chunk, self.flushed) {
+            Some(from @ Resume::From { file, .. }) if !is_past || file >= end.file => from,
+            _ => Resume::Clean { end, sequence },
+        }
     }
 
     pub fn end(&self) -> Option<(LogPosition, u64)> {

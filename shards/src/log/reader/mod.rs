@@ -157,10 +157,7 @@ pub enum ReadFault {
     #[error("too many reads wait for the disk")]
     Overloaded,
     /// The read reached a corrupt batch.
-    #[error(
-        "{partition}: damaged batch at or after offset {offset}, in {file}.log at byte {position}. If another \
-         replica has a good copy, delete this replica's log so that it is copied again; otherwise restore the file"
-    )]
+    #[error("{partition}: damaged batch at or after offset {offset}, in {file}.log at byte {position}")]
     Damaged {
         /// The partition whose log is damaged.
         partition: PartitionId,
@@ -178,6 +175,14 @@ pub enum ReadFault {
         file: SegmentName,
         /// The error that the disk operation returned.
         error: DiskError,
+    },
+    /// The read began in a range that the log is known to lack.
+    #[error("the offsets from {from} up to {to} are damaged or missing")]
+    Hole {
+        /// The first offset of the range.
+        from: Offset,
+        /// The offset after the range.
+        to: Offset,
     },
 }
 

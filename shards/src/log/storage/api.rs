@@ -1,6 +1,7 @@
 //! The configuration, event and result types of a shard's log storage.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use crate::log::checkpoint::LogState;
 use crate::log::compaction::CleanerLimits;
 use crate::log::journal::{JournalConfig, Marker, RecoveryReport};
 use crate::log::reader::{ReadFault, ReaderConfig};
-use crate::log::{FatalReason, Note, Slot};
+use crate::log::{FatalReason, Mark, Note, Slot};
 use crate::transaction::ledger::Entry;
 
 /// Configuration and limits of one shard's log storage.
@@ -129,6 +130,16 @@ pub trait Noted {
     /// them.
     fn is_fully_replicated(&self, _: Slot) -> bool {
         false
+    }
+
+    /// Returns the offset below which compaction may remove tombstones and markers, because no replica needs them.
+    fn removable_below(&self, _: Slot) -> Offset {
+        Offset(u64::MAX)
+    }
+
+    /// Returns [`Damage::derived_end`](crate::log::checkpoint::Damage::derived_end).
+    fn derived_end(&self, _: Slot) -> Option<Offset> {
+        None
     }
 }
 
@@ -253,6 +264,31 @@ pub enum StorageEvent {
     Stopped,
     /// The shard's storage has failed. No other event follows.
     Fatal(FatalReason),
+    /// An event that concerns the repair of a log. Only a storage that repairs reports these.
+    Repair(Slot, RepairEvent),
+}
+
+/// What the owner of a log must know to compare and repair it.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum RepairEvent {
+    /// Recovery has read a mark that the checkpoint does not reflect.
+    Replayed(Mark),
+    /// Recovery takes back the records from this offset on, although no leader had them truncated.
+    Rewound(Offset),
+    /// The batches that recovery reports from now on follow a hole that begins at this offset.
+    Underived(Offset),
+    /// The log's damage or its compacted part has changed.
+    Changed,
+    /// The segment that is being written needs the batches of these offsets.
+    Wanted(Range<Offset>),
+    /// The writing of a segment has ended.
+    Ended {
+        /// The offsets that the segment was to hold.
+        range: Range<Offset>,
+        /// Whether the segment is durable.
+        is_done: bool,
+    },
 }
 
 /// The source from which a shard's logs were recovered at startup.

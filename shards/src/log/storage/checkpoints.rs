@@ -21,7 +21,7 @@ use super::log::Log;
 use super::work::Work;
 use super::{Noted, Stop, Storage, UnderWay};
 use crate::ids::{Offset, PartitionId};
-use crate::log::checkpoint::{Encoder, LogState, Resume};
+use crate::log::checkpoint::{Damage, Encoder, LogState, Resume};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
 use crate::log::segment::SegmentMeta;
 use crate::log::{FatalReason, Lsn, Slot};
@@ -50,6 +50,8 @@ const REST_MAX: Duration = Duration::from_secs(5);
 /// Maximum delay between a compaction and the start of the next checkpoint. The files that the compaction replaced can
 /// be removed only after a checkpoint, so this delay limits how long they occupy the disk.
 const DOOMED_MAX: Duration = Duration::from_secs(60);
+/// The least time between a checkpoint and one that is wanted because the damage of a log has changed.
+const WANTED_REST: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
@@ -69,6 +71,8 @@ pub(super) struct Checkpoints {
     is_last: bool,
     /// Whether recovery truncated a damaged journal and so requires a new checkpoint. Appends are refused until then.
     is_needed: bool,
+    /// The number of a checkpoint that is to be made soon, although the journal may be small.
+    wanted: Option<u64>,
     /// Whether the final checkpoint of a clean shutdown is complete.
     is_clean: bool,
     /// Partitions that were deleted after the checkpoint in progress recorded them. The checkpoint skips them from then
@@ -125,6 +129,8 @@ struct Syncing {
 #[derive(Debug)]
 struct Open {
     state: LogState,
+    /// What the segments in `state` lack.
+    damage: Damage,
     /// Number of syncs that are not done yet.
     left: usize,
     /// The value of [`Log::changes`] when `self.state` was captured. If the counter has changed since, files may have
@@ -163,6 +169,19 @@ impl Checkpoints {
     /// may mark as applied, so a later recovery would skip those entries.
     pub fn need(&mut self) {
         self.is_needed = true;
+    }
+
+    /// Asks for a checkpoint that begins after this call.
+    pub fn want(&mut self) {
+        self.wanted = Some(self.number + 1);
+    }
+
+    pub fn is_wanted(&self) -> bool {
+        self.wanted.is_some()
+    }
+
+    fn wanted_at(&self) -> Option<Instant> {
+        self.wanted.map(|_| self.ended + WANTED_REST)
     }
 
     pub fn is_needed(&self) -> bool {
@@ -266,6 +285,7 @@ impl Storage {
             || (live >= bytes && live >= self.checkpoints.live_then.saturating_add(bytes / 4))
             || (is_near_end && self.flushed > self.checkpoints.flushed_then)
             || rest_at.is_some_and(|at| at <= self.now)
+            || self.checkpoints.wanted_at().is_some_and(|at| at <= self.now)
             || self.checkpoints.doom_due().is_some_and(|at| at <= self.now);
         let is_settling = self.stop == Stop::Settling && !self.checkpoints.is_clean;
         let may = (self.stop == Stop::No && is_due) || (is_settling && !self.is_cleaning_up());
@@ -300,7 +320,10 @@ impl Storage {
         if !may || !matches!(self.checkpoints.state, State::Idle) {
             return None;
         }
-        [self.checkpoints.doom_due(), self.checkpoints.rest_at].into_iter().flatten().min()
+        [self.checkpoints.doom_due(), self.checkpoints.rest_at, self.checkpoints.wanted_at()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn begin_syncs(&mut self, first: Option<Lsn>) {
@@ -346,7 +369,7 @@ impl Storage {
             let done = syncing.open.iter().find(|(_, open)| open.left == 0).map(|(&slot, _)| slot);
             if let Some(slot) = done {
                 let open = syncing.open.remove(&slot).expect("it was just found");
-                self.encode(&mut syncing, noted, slot, open.state);
+                self.encode(&mut syncing, noted, slot, open);
                 continue;
             }
             let is_full = syncing.open.len() >= syncing.syncs_max;
@@ -388,7 +411,7 @@ impl Storage {
         }
         // If a log was truncated to nothing, its folder must be synced before the journal
         // releases the truncation. Otherwise the removed segments could come back.
-        let is_blank = log.is_blank() && !log.folder_unsynced;
+        let is_blank = log.is_blank() && !log.folder_unsynced && !self.damaged.contains_key(&slot);
         // A rebuild knows nothing of a drop that the journal does not hold, and must find no gap in that log.
         let is_gone = log.dropped.is_some() || (log.is_hidden && log.unsynced_from.is_none());
         if is_gone || is_replaced || is_blank {
@@ -420,7 +443,8 @@ impl Storage {
             left += 1;
         }
         let changes = log.changes;
-        syncing.open.insert(slot, Open { state, left, changes });
+        let damage = self.damaged.get(&slot).cloned().unwrap_or_default();
+        syncing.open.insert(slot, Open { state, damage, left, changes });
     }
 
     fn ask_syncs(&mut self, syncing: &mut Syncing) {
@@ -440,7 +464,11 @@ impl Storage {
         }
     }
 
-    fn encode(&mut self, syncing: &mut Syncing, noted: &dyn Noted, slot: Slot, mut state: LogState) {
+    fn encode(&mut self, syncing: &mut Syncing, noted: &dyn Noted, slot: Slot, open: Open) {
+        let Open { mut state, damage, .. } = open;
+        // Damage that was found since the snapshot has asked for another checkpoint.
+        let damage = Damage { derived_end: noted.derived_end(slot), ..damage };
+        let damage = Some(damage).filter(|damage| *damage != Damage::default());
         match self.log(slot) {
             Some(log) if log.is_hidden && log.dropped.is_none() => {
                 let (partition, last) = (log.partition, log.last);
@@ -449,7 +477,12 @@ impl Storage {
                 return;
             }
             // An empty log is not recorded. Only its folder had to be synced.
-            Some(log) if log.is_blank() && state.end == Offset::ZERO && state.segments.is_empty() => {
+            Some(log)
+                if log.is_blank()
+                    && state.end == Offset::ZERO
+                    && state.segments.is_empty()
+                    && damage.is_none() =>
+            {
                 self.log_mut(slot).expect("it was just found").checkpointed = 0;
                 return;
             }
@@ -460,12 +493,19 @@ impl Storage {
                 if log.dropped.is_none() {
                     noted.noted(slot, &mut state);
                 }
+                // If the journal loses the truncation, only the records below it can be trusted.
+                if self.repairs && log.cut > state.moved {
+                    state.high_watermark = state.high_watermark.min(log.cut_to);
+                }
             }
             // The log was dropped and its folder is gone. The journal holds the note.
             None => state.noted = state.moved,
         }
         syncing.noted = syncing.noted.max(state.noted);
         syncing.encoder.log(&state);
+        if let Some(damage) = damage {
+            syncing.encoder.damage(state.partition, &damage);
+        }
     }
 
     /// Adds a deletion marker to the checkpoint for each deleted partition that may still have entries in the journal.
@@ -552,6 +592,9 @@ impl Storage {
         match (file, error) {
             // The file was removed meanwhile, because of a note that the journal holds.
             (_, DiskError::Missing) if is_gone => {}
+            (Some(FileName::Segment(_)) | None, DiskError::Missing) if self.repairs => {
+                self.check_folder(slot)
+            }
             (None, DiskError::NoSpace) => {
                 self.give_up_syncs();
                 if let Some(log) = self.log_mut(slot) {
@@ -606,6 +649,7 @@ impl Storage {
         self.counts.checkpoints += 1;
         self.checkpoints.is_clean = self.checkpoints.is_last;
         self.checkpoints.is_needed = false;
+        self.checkpoints.wanted = self.checkpoints.wanted.filter(|&wanted| wanted > self.checkpoints.number);
         let journal = self.journal.as_mut().expect("a running log has a journal");
         journal.release(resume);
         self.checkpoints.live_then = journal.live_bytes();

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::checkpoints::state_of;
-use super::{Noted, Stop, Storage, UnderWay};
+use super::{Noted, RepairEvent, Stop, Storage, StorageEvent, UnderWay};
 use crate::ids::Offset;
 use crate::log::compaction::{Cleaning, Done, Due, Failure, Job, Outcome, Sealed, due};
 use crate::log::disk::{DiskError, DiskEvent, FileName, OpNo, SegmentName};
@@ -289,6 +289,10 @@ impl Storage {
         if !log.config.compact || !log.notes.is_empty() || !self.is_tidy(log) {
             return Look::Nothing;
         }
+        let has_holes = self.damage(slot).is_some_and(|damage| !damage.holes.is_empty());
+        if has_holes || noted.derived_end(slot).is_some() || self.is_rewriting(slot) {
+            return Look::Nothing;
+        }
         let damaged = self.compactions.damaged.get(&slot);
         if damaged.is_some_and(|&damaged| log.segments.iter().any(|segment| log.name(segment) == damaged)) {
             return Look::Nothing;
@@ -306,7 +310,8 @@ impl Storage {
         };
         let stable = noted.last_stable(slot).min(log.end);
         let sealed = Sealed { segments, cleaned: log.cleaned, stable };
-        let has_expired = log.horizon_ms.is_some_and(|at_ms| at_ms <= now_ms);
+        let has_expired = log.horizon_ms.is_some_and(|at_ms| at_ms <= now_ms)
+            || log.held.is_some_and(|end| end <= noted.removable_below(slot));
         if let Some(due) = due(sealed, &log.config, now_ms).or_else(|| sealed.clean().filter(|_| has_expired))
         {
             return Look::Due(due);
@@ -357,7 +362,9 @@ impl Storage {
             let ledger = *state.ledger.unwrap_or_default();
             let cleaning =
                 if due.upto > due.dirty_from { Cleaning::new(job) } else { Cleaning::of_clean(job) };
-            let cleaning = cleaning.with_transactions(ledger, noted.is_fully_replicated(slot));
+            let cleaning = cleaning
+                .with_transactions(ledger, noted.is_fully_replicated(slot))
+                .removing_below(noted.removable_below(slot));
             self.compactions.job = Some(Running { slot, cleaning: Box::new(cleaning) });
             return;
         }
@@ -393,7 +400,7 @@ impl Storage {
         }
         let Running { slot, cleaning } = self.compactions.job.take().expect("it was just seen");
         match cleaning.outcome().expect("it was just seen") {
-            Outcome::Done(done) => self.on_compacted(slot, done, cleaning.horizon_ms()),
+            Outcome::Done(done) => self.on_compacted(slot, done, &cleaning),
             Outcome::Nothing => {}
             Outcome::Failed(failure) => self.on_compaction_failed(slot, failure),
         }
@@ -401,7 +408,7 @@ impl Storage {
     }
 
     /// Replaces the old segments of the log with the new ones.
-    fn on_compacted(&mut self, slot: Slot, done: &Done, horizon_ms: Option<i64>) {
+    fn on_compacted(&mut self, slot: Slot, done: &Done, cleaning: &Cleaning) {
         let now = self.now;
         let Some(log) = self.logs[slot.0 as usize].as_deref_mut() else { return };
         if log.dropped.is_some() {
@@ -417,7 +424,7 @@ impl Storage {
         log.segments.splice(..count, done.by.iter().copied());
         log.recount();
         log.cleaned = done.cleaned;
-        log.horizon_ms = horizon_ms;
+        (log.horizon_ms, log.held) = (cleaning.horizon_ms(), cleaning.held());
         let generation = done.by.iter().map(SegmentMeta::compactions).max().unwrap_or(0);
         log.rests_until = now + Duration::from_secs((generation / GENERATIONS_PER_REST_SECOND).into());
         // Consumers would otherwise receive records that compaction has removed, as long as these are in memory.
@@ -439,6 +446,9 @@ impl Storage {
         );
         self.note_expiry(slot);
         self.compact_soon(slot);
+        if self.repairs {
+            self.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
+        }
     }
 
     fn on_compaction_failed(&mut self, slot: Slot, failure: &Failure) {
@@ -453,13 +463,17 @@ impl Storage {
                 tracing::error!(%partition, %file, position, %failure, "cannot compact the log: a segment is damaged");
                 if let FileName::Segment(name) = *file {
                     self.compactions.damaged.insert(slot, name);
+                    self.check_segment(slot, name.base);
                 }
             }
             Failure::Disk { file, error: DiskError::NoSpace } => {
                 self.on_no_space(file);
                 self.compactions.put_later(slot, retry_ms);
             }
-            Failure::Disk { .. } => {
+            Failure::Disk { file, .. } => {
+                if let FileName::Segment(name) = file {
+                    self.check_segment(slot, name.base);
+                }
                 tracing::error!(%partition, %failure, "compaction failed; retrying in a minute");
                 self.compactions.put_later(slot, retry_ms);
             }
@@ -472,6 +486,25 @@ impl Storage {
             job.cleaning.cancel();
             self.poll_compaction();
         }
+    }
+
+    /// Cancels the running job if it compacts this log. Returns whether it has yet to end.
+    pub(super) fn cancel_compaction_of(&mut self, slot: Slot) -> bool {
+        if self.compactions.job.as_ref().is_some_and(|job| job.slot == slot) {
+            self.cancel_compaction();
+        }
+        self.compactions.job.as_ref().is_some_and(|job| job.slot == slot)
+    }
+
+    /// Has compaction look at the log again, because more of its tombstones and markers may go.
+    pub(crate) fn on_removable(&mut self, slot: Slot) {
+        if self.live(slot).is_some_and(|log| log.held.is_some()) {
+            self.compact_soon(slot);
+        }
+    }
+
+    fn is_rewriting(&self, slot: Slot) -> bool {
+        self.rewriting.as_ref().is_some_and(|rewriting| rewriting.slot == slot)
     }
 
     /// Whether the log change `note` conflicts with compaction, and so must wait for any compaction of the log.
@@ -499,7 +532,8 @@ impl Storage {
         let partition = log.partition;
         let is_running = self.compactions.job.as_ref().is_some_and(|job| job.slot == slot);
         let is_removing = self.under_way.values().any(|what| is_removal(what, Some(partition)));
-        if !is_running && !is_removing {
+        let is_cancelled = self.rewriting.as_ref().is_some_and(|r| r.slot == slot && r.job.is_cancelled());
+        if !is_running && !is_removing && !is_cancelled {
             return false;
         }
         self.wait(slot);
@@ -510,7 +544,7 @@ impl Storage {
         true
     }
 
-    fn resume_held(&mut self) {
+    pub(super) fn resume_held(&mut self) {
         for slot in std::mem::take(&mut self.compactions.held) {
             self.resume_work(slot);
         }
@@ -531,7 +565,9 @@ impl Storage {
 
     /// Whether shutdown must still wait for a compaction, or for the removal of replaced files.
     pub(super) fn is_cleaning_up(&self) -> bool {
-        self.compactions.is_busy() || self.under_way.values().any(|what| is_removal(what, None))
+        self.compactions.is_busy()
+            || self.rewriting.is_some()
+            || self.under_way.values().any(|what| is_removal(what, None))
     }
 }
 

@@ -36,6 +36,10 @@ pub(super) struct Log {
     /// Journal position of the last entry that cut records off the end of the log. Truncating the log, deleting it and
     /// advancing `start` past `end` all count as cuts.
     pub cut: Lsn,
+    /// The lowest offset to which the log was truncated since its segments last reflected all cuts.
+    pub cut_to: Offset,
+    /// The journal chunk that holds the log's last mark of its high watermark.
+    pub marked: u64,
     /// The newest batches, kept in memory. They have no gaps and extend to the log end offset. They include every batch
     /// that is not yet written to a segment.
     pub tail: VecDeque<TailBatch>,
@@ -66,6 +70,8 @@ pub(super) struct Log {
     /// When the tombstones that the last compaction kept expire, in ms since the epoch. A restart loses this time, and
     /// they then stay until new records cause a compaction.
     pub horizon_ms: Option<i64>,
+    /// The last compaction kept expired tombstones or markers that can go once all replicas have compacted this far.
+    pub held: Option<Offset>,
     /// The log is not compacted again before this time.
     pub rests_until: Instant,
     /// Base offset of the first segment that may have unsynced bytes, or `None` if everything is synced.
@@ -169,6 +175,8 @@ impl Log {
             end: Offset::ZERO,
             last,
             cut: Lsn::ZERO,
+            cut_to: Offset::ZERO,
+            marked: 0,
             tail: VecDeque::new(),
             tail_moved: 0,
             notes: VecDeque::new(),
@@ -181,6 +189,7 @@ impl Log {
             index: IndexState::Unknown,
             cleaned: Offset::ZERO,
             horizon_ms: None,
+            held: None,
             rests_until: Instant::ZERO,
             unsynced_from: None,
             index_unsynced: false,
@@ -302,6 +311,7 @@ impl Log {
 
     /// Truncates the log in memory to `end`. Batches that end after it are removed.
     fn cut_tail(&mut self, end: Offset) {
+        self.cut_to = if self.cut > self.moved.lsn { self.cut_to.min(end) } else { end };
         self.cut = self.last;
         let kept = self.tail.partition_point(|batch| batch.next <= end);
         for batch in self.tail.drain(kept..).skip(self.tail_moved.saturating_sub(kept)) {

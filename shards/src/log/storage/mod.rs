@@ -18,6 +18,9 @@
 //! A high-volume log skips the write in stage 2 and hard-links a full journal file as a segment (`adoption.rs`,
 //! `returns.rs`). The file may hold batches of other logs too, which reads of the segment skip.
 //!
+//! A storage that repairs ([`Storage::repair`]) knows what each log lacks (`damage.rs`). Recovery (`salvage.rs`) and the
+//! scrubber (`scrub.rs`) find that out, and the damaged segments are written anew (`rewrites.rs`).
+//!
 //! A *note* is a journal entry that truncates a log, advances the log start offset, or deletes the log.
 //!
 //! A checkpoint takes these steps:
@@ -43,8 +46,10 @@ mod adoption;
 mod api;
 mod checkpoints;
 mod compaction;
+mod damage;
 mod index;
 mod log;
+mod marks;
 mod memory;
 mod moves;
 mod reads;
@@ -52,8 +57,11 @@ mod rebuild;
 mod recovery;
 mod retention;
 mod returns;
+mod rewrites;
 mod rolls;
 mod running;
+mod salvage;
+mod scrub;
 mod settle;
 #[cfg(test)]
 mod tests;
@@ -67,10 +75,12 @@ pub use super::reader::ReadFault;
 #[doc(hidden)]
 pub use api::ReadRequest as Wanted;
 pub use api::{
-    Found, FoundBatch, Noted, Owned, ReadRequest, Start, StorageConfig, StorageEvent, StorageReport,
+    Found, FoundBatch, Noted, Owned, ReadRequest, RepairEvent, Start, StorageConfig, StorageEvent,
+    StorageReport,
 };
 
 use super::FatalReason;
+use super::checkpoint::Damage;
 use super::disk::{DiskEvent, DiskOp, FileName, OpNo, SegmentName};
 use super::journal::{AppendRefused, Journal, Marker, OPS_FROM, Urgency};
 use super::reader::Reader;
@@ -90,6 +100,8 @@ use memory::Memory;
 use reads::Reads;
 use recovery::Recovery;
 use returns::ReturnStep;
+use rewrites::Rewriting;
+use scrub::Scrubber;
 use work::Work;
 
 /// The log storage of one shard, which holds the batches of all its partitions; see the module's documentation.
@@ -148,6 +160,17 @@ pub struct Storage {
     checkpoints: Checkpoints,
     compactions: Compactions,
     adoptions: Adoptions,
+    /// Whether damage is noted and repaired. Otherwise it fails the read or the recovery that meets it.
+    repairs: bool,
+    /// What the logs lack. Whole logs have no entry.
+    damaged: BTreeMap<Slot, Damage>,
+    /// Whether recovery has lost entries of unknown partitions. A log that it did not find may then have had records.
+    has_lost_logs: bool,
+    /// The report of a recovery that found no journal file, until there is one. A shard that was given partitions and
+    /// has no journal has therefore lost it.
+    unreported: Option<Box<StorageReport>>,
+    scrubber: Scrubber,
+    rewriting: Option<Box<Rewriting>>,
     /// Deleted segments whose files are queued for reuse by the journal, or else for removal. Only segments that began
     /// as journal files qualify. The queue is processed one file at a time.
     returns: VecDeque<(Slot, SegmentName)>,
@@ -226,6 +249,8 @@ enum UnderWay {
     SyncFolder(Slot),
     Replace,
     Recovery,
+    Scrub,
+    Rewrite,
 }
 
 /// Pause between attempts to write to segments while the disk is full.
@@ -276,6 +301,12 @@ impl Storage {
             checkpoints: Checkpoints::default(),
             compactions: Compactions::new(config.compaction_bytes_per_second),
             adoptions: Adoptions::default(),
+            repairs: false,
+            damaged: BTreeMap::new(),
+            has_lost_logs: false,
+            unreported: None,
+            scrubber: Scrubber::default(),
+            rewriting: None,
             returns: VecDeque::new(),
             views: Views::new(config.reader.read_bytes, config.reader.ahead_bytes_max / 4),
             view_reads: VecDeque::new(),
@@ -539,6 +570,8 @@ impl Storage {
             self.note_roll(slot);
             self.compactions.on_dropped(slot);
         }
+        self.cancel_rewrite_for(slot, note);
+        self.trim_damage(slot);
         self.evict();
     }
 

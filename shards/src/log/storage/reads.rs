@@ -8,6 +8,7 @@ use super::work::{Amend, Then, Work};
 use super::{Found, FoundBatch, ReadFault, ReadRequest, Storage, StorageEvent};
 use crate::ids::{Map, Offset};
 use crate::log::Slot;
+use crate::log::disk::DiskError;
 use crate::log::reader::{Done, ReadOutput, SegmentRead, TimestampRead};
 use crate::log::segment::SegmentMeta;
 use crate::time::Instant;
@@ -75,6 +76,14 @@ impl Storage {
         if wanted.from >= below {
             return Found::Nothing;
         }
+        let below = match self.damage(slot).and_then(|damage| damage.hole_from(wanted.from)) {
+            Some(hole) if hole.start <= wanted.from => {
+                let result = Err(ReadFault::Hole { from: hole.start, to: hole.end });
+                self.events.push_back(StorageEvent::Read { ticket, result });
+                return Found::Later;
+            }
+            hole => hole.map_or(below, |hole| hole.start.min(below)),
+        };
         let tail_base = log.tail_base();
         if wanted.from >= tail_base || log.segments.is_empty() {
             let parts = log.find_in_tail(ReadRequest { below, ..wanted });
@@ -218,9 +227,29 @@ impl Storage {
                     Found::Nothing => Ok(Vec::new()),
                 }
             }
-            Err(fault) => Err(fault),
+            Err(fault) => Err(self.on_fault(slot, wanted.from, fault)),
         };
         self.events.push_back(StorageEvent::Read { ticket, result });
+    }
+
+    /// Has the segment checked at which a read from `from` has failed. Returns the fault to report.
+    fn on_fault(&mut self, slot: Slot, from: Offset, fault: ReadFault) -> ReadFault {
+        match fault {
+            ReadFault::Damaged { file, .. } | ReadFault::Failed { file, .. } => {
+                self.check_segment(slot, file.base)
+            }
+            // The file was gone at every try, so it is not being replaced.
+            ReadFault::Gone => {
+                let log = self.live(slot);
+                let file = log.and_then(|log| Some(log.name(log.segments.iter().find(|s| s.end > from)?)));
+                if let Some(file) = file {
+                    self.check_folder(slot);
+                    return ReadFault::Failed { file, error: DiskError::Missing };
+                }
+            }
+            _ => {}
+        }
+        fault
     }
 
     fn on_find_done(
@@ -239,7 +268,7 @@ impl Storage {
             // because the next batches may have left memory meanwhile.
             Ok(_) => Ok((Find { from: find.searched, ..find }, tries)),
             Err(ReadFault::Gone) if tries < TRIES_MAX && self.live(slot).is_some() => Ok((find, tries + 1)),
-            Err(fault) => Err(Err(fault)),
+            Err(fault) => Err(Err(self.on_fault(slot, find.from, fault))),
         };
         let result = match again {
             Ok((find, tries)) => match self.begin_find(slot, find, ticket, tries) {

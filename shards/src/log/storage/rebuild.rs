@@ -20,7 +20,7 @@ use super::{Storage, UnderWay};
 use crate::batch::{BatchHeader, max_timestamp_ms};
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerId};
 use crate::log::checkpoint::{LogState, ProducedBatch, ProducerState};
-use crate::log::disk::{DiskEvent, DiskOp, FileName, SegmentName};
+use crate::log::disk::{ASIDE, DiskEvent, DiskOp, FileName, SegmentName};
 use crate::log::journal::JournalStart;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{BadHeader, SEGMENT_HEADER_BYTES, Seed, SegmentHeader};
@@ -63,6 +63,18 @@ struct Rebuilding {
     end_marks: Vec<SegmentName>,
     segment: Option<Segment>,
     holes: Vec<Hole>,
+    doubts: Doubts,
+    /// The batches behind a hole count for producers and transactions only once the log is repaired.
+    is_behind_hole: bool,
+}
+
+/// Which missing offsets are holes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Doubts {
+    /// Those before the first segment.
+    start: bool,
+    /// Those beside a compacted segment.
+    gaps: bool,
 }
 
 /// Scan state of the segment that is being read.
@@ -80,7 +92,7 @@ struct Segment {
 }
 
 impl Rebuilding {
-    fn new(partition: PartitionId, files: Vec<(FileName, u64)>) -> Self {
+    fn new(partition: PartitionId, files: Vec<(FileName, u64)>, doubts: Doubts) -> Self {
         let end_marks = files.iter().filter_map(|&(file, bytes)| end_mark(file, bytes)).collect();
         let mut segments: Vec<(SegmentName, u64)> = files
             .into_iter()
@@ -111,6 +123,8 @@ impl Rebuilding {
             end_marks,
             segment: None,
             holes: Vec::new(),
+            doubts,
+            is_behind_hole: false,
         }
     }
 
@@ -144,11 +158,14 @@ impl Rebuilding {
     }
 
     fn take(&mut self, header: &BatchHeader, base: Offset, epoch: LeaderEpoch, batch: &[u8]) {
-        if let Some(entry) = Entry::of(header, base, batch) {
-            self.state.ledger.get_or_insert_default().record(entry, base);
-        }
         if self.state.epochs.last().is_none_or(|&(last, _)| last < epoch) {
             self.state.epochs.push((epoch, base));
+        }
+        if self.is_behind_hole {
+            return;
+        }
+        if let Some(entry) = Entry::of(header, base, batch) {
+            self.state.ledger.get_or_insert_default().record(entry, base);
         }
         let Some((producer, last)) = header.producer.zip(header.last_sequence()) else { return };
         if self.producers.len() >= PRODUCERS_MAX && !self.producers.contains_key(&producer.id) {
@@ -203,6 +220,10 @@ impl Rebuilding {
                 }
                 Scanned::Frame(frame) => match segment.order.check(&frame) {
                     Ok(()) => {
+                        self.is_behind_hole |= match self.state.segments.last() {
+                            Some(last) => self.doubts.gaps && last.end < segment.name.base,
+                            None => self.doubts.start && segment.name.base > Offset::ZERO,
+                        };
                         self.take(&frame.header, frame.base, frame.epoch, &frames[frame.batch.clone()]);
                         segment.meta.bytes = frame.end_position();
                         segment.meta.end = frame.end();
@@ -236,7 +257,7 @@ impl Rebuilding {
         if segment.meta.end > segment.meta.base {
             if let Some(last) = self.state.segments.last() {
                 let is_compacted = segment.name.compactions() > 0 || last.compactions() > 0;
-                if !is_compacted && last.end < segment.meta.base {
+                if (self.doubts.gaps || !is_compacted) && last.end < segment.meta.base {
                     self.holes.push(Hole { end: last.end, next: segment.meta.base });
                 }
             }
@@ -247,7 +268,7 @@ impl Rebuilding {
 
     fn finish(mut self) -> Option<(LogState, Vec<Hole>)> {
         let first = self.state.segments.first()?;
-        self.state.start = first.base;
+        self.state.start = if self.doubts.start { Offset::ZERO } else { first.base };
         self.state.high_watermark = first.base;
         self.state.end = self.state.segments.last()?.end;
         self.state.producers = self.producers.into_values().collect();
@@ -285,7 +306,7 @@ impl Storage {
         }
         match rebuild.folders.pop_front() {
             Some(partition) => {
-                rebuild.log = Some(Rebuilding::new(partition, Vec::new()));
+                rebuild.log = Some(Rebuilding::new(partition, Vec::new(), Doubts::default()));
                 self.ask(UnderWay::Recovery, |op| DiskOp::ListFolder { op, partition });
             }
             None => self.begin_journal(JournalStart::Begin),
@@ -303,16 +324,26 @@ impl Storage {
 
     pub(super) fn on_rebuild_event(&mut self, event: DiskEvent) {
         let owned = self.config.owned.clone();
+        let doubts = Doubts { start: self.repairs, gaps: self.salvages() };
+        let event = match event {
+            DiskEvent::Read { op, result: Err(error) } if doubts.gaps && error.is_rot() => {
+                DiskEvent::Read { op, result: Ok(Bytes::new()) }
+            }
+            event => event,
+        };
         let Some(rebuild) = self.rebuild() else { return };
         rebuild.is_waiting = false;
         match event {
             DiskEvent::FoldersListed { result: Ok(folders), .. } => {
                 rebuild.is_listed = true;
-                rebuild.folders = folders.into_iter().filter(|&folder| owned.owns(folder)).collect();
+                rebuild.folders = folders
+                    .into_iter()
+                    .filter(|&folder| owned.owns(folder) && folder.index.0 & ASIDE == 0)
+                    .collect();
             }
             DiskEvent::FolderListed { result: Ok(files), .. } => {
                 let log = rebuild.log.as_mut().expect("its folder was listed");
-                *log = Rebuilding::new(log.state.partition, files);
+                *log = Rebuilding::new(log.state.partition, files, doubts);
             }
             DiskEvent::Read { result: Ok(window), .. } => {
                 let log = rebuild.log.as_mut().expect("its segment was read");
@@ -341,8 +372,11 @@ mod tests {
 
     #[test]
     fn of_too_many_producers_the_newest_are_restored() {
-        let mut log =
-            Rebuilding::new(PartitionId { topic: TopicId(1), index: PartitionIndex(0) }, Vec::new());
+        let mut log = Rebuilding::new(
+            PartitionId { topic: TopicId(1), index: PartitionIndex(0) },
+            Vec::new(),
+            Doubts::default(),
+        );
         let last = PRODUCERS_MAX as u64;
         for id in 0..=last {
             let producer =

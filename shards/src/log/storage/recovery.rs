@@ -8,6 +8,7 @@
 //! offset 100 and the journal starts at 80, the log is truncated to 80 and replayed from there.
 //!
 //! An offset gap in a log is damage, unless a later journal entry truncates or deletes the missing range.
+//! `salvage.rs` turns damage into holes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::vec;
@@ -17,10 +18,11 @@ use bytes::Bytes;
 use super::index::IndexState;
 use super::log::{Log, TailBatch, Tidy};
 use super::rebuild::{Hole, Rebuild};
-use super::{Phase, Start, Storage, StorageEvent, StorageReport, UnderWay};
+use super::salvage::Replayed;
+use super::{Phase, RepairEvent, Start, Storage, StorageEvent, StorageReport, UnderWay};
 use crate::batch::BatchHeader;
-use crate::ids::{Offset, PartitionId};
-use crate::log::checkpoint::{BadCheckpoint, Checkpoint, LogState, Resume};
+use crate::ids::{LeaderEpoch, Offset, PartitionId};
+use crate::log::checkpoint::{BadCheckpoint, Checkpoint, Damage, LogState, Resume};
 use crate::log::disk::{DiskEvent, DiskOp, FileName};
 use crate::log::journal::{Journal, JournalStart, OnDamage, RecoveryReport};
 use crate::log::{FatalReason, Lsn, Note, Slot};
@@ -33,9 +35,10 @@ const LOGS_PER_TURN: usize = 256;
 pub(super) struct Recovery {
     stage: Stage,
     start: Start,
-    /// For each log, the position of the last journal entry that the checkpoint's replication state includes. That
-    /// state consists of leader epochs, producers and the high watermark.
-    noted: Vec<Lsn>,
+    /// What is known of each log, by slot.
+    logs: Vec<Replayed>,
+    /// What the checkpoint says that logs lack, until they are restored.
+    damaged: BTreeMap<PartitionId, Damage>,
     /// Logs that have had at least one batch replayed. Used only without a checkpoint, where the first replayed batch
     /// truncates any segment data that it overlaps.
     met: BTreeSet<Slot>,
@@ -94,6 +97,12 @@ impl Storage {
         }
     }
 
+    pub(super) fn replayed(&mut self, slot: Slot) -> &mut Replayed {
+        let logs = &mut self.recovery().expect("entries are replayed in recovery").logs;
+        logs.resize(logs.len().max(slot.0 as usize + 1), Replayed::default());
+        &mut logs[slot.0 as usize]
+    }
+
     pub(super) fn step_recovery(&mut self) {
         let Some(recovery) = self.recovery() else { return };
         match &mut recovery.stage {
@@ -127,6 +136,10 @@ impl Storage {
             (Stage::Loading, DiskEvent::Loaded { result: Ok(None), .. }) => self.begin_rebuild(Start::New),
             (Stage::Loading, DiskEvent::Loaded { result: Ok(Some(bytes)), .. }) => self.on_loaded(&bytes),
             (Stage::Loading, DiskEvent::Loaded { result: Err(error), .. }) => {
+                if self.salvages() && error.is_rot() {
+                    tracing::error!(%error, "the checkpoint cannot be read; rebuilding the logs from their segments");
+                    return self.begin_rebuild(Start::Rebuilt);
+                }
                 self.fail(FatalReason::CheckpointUnread { error });
             }
             (Stage::Rebuilding(_), event) => self.on_rebuild_event(event),
@@ -136,9 +149,9 @@ impl Storage {
 
     fn on_loaded(&mut self, bytes: &[u8]) {
         let shard = self.config.journal.shard;
-        let checkpoint = match Checkpoint::parse(bytes) {
-            Ok(checkpoint) if checkpoint.shard == shard => checkpoint,
-            Ok(checkpoint) => {
+        let (checkpoint, damaged) = match Checkpoint::parse_with_damage(bytes) {
+            Ok(parsed) if parsed.0.shard == shard => parsed,
+            Ok((checkpoint, _)) => {
                 tracing::error!(
                     %shard, found = %checkpoint.shard,
                     "the checkpoint belongs to another shard; rebuilding the logs from their segments"
@@ -155,12 +168,31 @@ impl Storage {
         };
         let Checkpoint { journal, incarnation, resume, logs, .. } = checkpoint;
         let recovery = self.recovery().expect("the checkpoint is read in recovery");
+        recovery.damaged = damaged;
         recovery.start = match resume {
             Resume::Clean { .. } => Start::Clean,
             Resume::From { .. } => Start::Checkpoint,
         };
         let start = JournalStart::At { resume, journal, incarnation };
         recovery.stage = Stage::Restoring(logs.into_iter(), start);
+    }
+
+    /// Begins recovery again, because the checkpoint is an older copy. No file was changed yet.
+    pub(super) fn recover_without_checkpoint(&mut self) {
+        let shard = self.config.journal.shard;
+        tracing::error!(%shard, "the checkpoint is older than the journal; rebuilding the logs from their segments");
+        for slot in self.slots().collect::<Vec<_>>() {
+            self.forget_expiry(slot);
+            self.logs[slot.0 as usize] = None;
+            self.events.push_back(StorageEvent::ReplayedNote { slot, note: Note::Dropped, is_noted: false });
+        }
+        self.by_id.clear();
+        self.tombs.clear();
+        self.damaged.clear();
+        (self.counts.segments, self.counts.segment_bytes) = (0, 0);
+        self.journal = None;
+        self.phase = Phase::Recovering(Box::default());
+        self.begin_rebuild(Start::Rebuilt);
     }
 
     fn begin_rebuild(&mut self, start: Start) {
@@ -192,7 +224,8 @@ impl Storage {
 
     /// Creates a log from `state`, which comes from the checkpoint or from a scan of the segment files.
     pub(super) fn restore(&mut self, mut state: LogState, holes: Vec<Hole>) {
-        if is_tomb(&state) {
+        let damage = self.recovery().and_then(|recovery| recovery.damaged.remove(&state.partition));
+        if is_tomb(&state) && damage.is_none() {
             self.tombs.insert(state.partition, state.moved);
             self.recovery().expect("logs are restored in recovery").told.insert(state.partition);
             return;
@@ -218,13 +251,25 @@ impl Storage {
         self.counts.segment_bytes += log.segment_bytes;
         let slot = self.add(log);
         self.note_expiry(slot);
-        let recovery = self.recovery().expect("logs are restored in recovery");
-        recovery.noted.resize(slot.0 as usize + 1, Lsn::ZERO);
-        recovery.noted[slot.0 as usize] = state.noted;
-        if !holes.is_empty() {
-            recovery.holes.insert(slot, holes);
-        }
+        *self.replayed(slot) = Replayed::of(&state);
+        let first =
+            self.log(slot).and_then(|log| log.segments.first()).map_or(Offset::ZERO, |first| first.base);
+        let is_start_unknown = is_rebuilt && state.start < first;
         self.events.push_back(StorageEvent::Restored { slot, state: Box::new(state) });
+        if let Some(mut damage) = damage {
+            let underived = damage.derived_end.take().map(RepairEvent::Underived);
+            self.events.extend(underived.map(|event| StorageEvent::Repair(slot, event)));
+            // The holes behind the segments are found again in the journal.
+            self.change_damage(slot, |known| *known = damage);
+        }
+        if is_start_unknown {
+            self.doubt_start(slot, first);
+        }
+        if self.salvages() {
+            holes.into_iter().for_each(|hole| self.note_missing(slot, hole.end..hole.next, false));
+        } else if !holes.is_empty() {
+            self.recovery().expect("logs are restored in recovery").holes.insert(slot, holes);
+        }
     }
 
     /// Returns the partition's log, to which the journal entry at position `lsn` must be applied. Creates the log if
@@ -233,19 +278,13 @@ impl Storage {
     /// Returns `None` if the entry must be skipped, for one of two reasons:
     /// - The log's segments already include the entry.
     /// - The entry belongs to an earlier log of the partition, which has since been deleted.
-    fn replayed_log(&mut self, partition: PartitionId, lsn: Lsn) -> Option<Slot> {
+    pub(super) fn replayed_log(&mut self, partition: PartitionId, lsn: Lsn) -> Option<Slot> {
         if let Some(slot) = self.slot(partition) {
             let log = self.log(slot).expect("a log that is found by its partition is there");
             return (lsn > log.moved.lsn).then_some(slot);
         }
         let gone = self.tombs.get(&partition).copied().unwrap_or(Lsn::ZERO);
-        (lsn > gone).then(|| {
-            let slot = self.add(Log::new(partition, gone));
-            if let Some(recovery) = self.recovery() {
-                recovery.noted.resize(slot.0 as usize + 1, Lsn::ZERO);
-            }
-            slot
-        })
+        (lsn > gone).then(|| self.add(Log::new(partition, gone)))
     }
 
     pub(super) fn replay_batch(
@@ -260,13 +299,22 @@ impl Storage {
         let Some(slot) = self.replayed_log(partition, lsn) else { return };
         let is_first = self.meet(slot, base, lsn);
         let log = self.log(slot).expect("it was just found");
-        let (end, next) = (log.end, base.plus(header.offsets()));
         let is_unknown = is_first && log.segments.is_empty() && log.end == Offset::ZERO;
+        if is_unknown && base > Offset::ZERO && self.repairs {
+            self.is_rebuilt();
+            self.log_mut(slot).expect("it was just found").end = base;
+            self.doubt_start(slot, base);
+        }
+        if self.salvages() {
+            self.bridge(slot, base, LeaderEpoch::from_wire(header.leader_epoch), lsn);
+        }
+        let is_noted = lsn <= self.replayed(slot).noted;
+        let log = self.log(slot).expect("it was just found");
+        let (end, next) = (log.end, base.plus(header.offsets()));
         // After a compacted segment a gap is no damage. An earlier rebuild may have
         // truncated the segment at an offset whose batches compaction had removed.
         let is_gap = is_first && log.segments.last().is_some_and(|last| last.compactions() > 0);
         let recovery = self.recovery().expect("entries are replayed in recovery");
-        let is_noted = recovery.noted.get(slot.0 as usize).is_some_and(|&noted| lsn <= noted);
         if base < end {
             recovery.hole(slot, Hole { end: base, next: end });
             return;
@@ -309,19 +357,14 @@ impl Storage {
         if log.end <= base {
             return true;
         }
-        let before = match lsn.entry.checked_sub(1) {
-            Some(entry) => Lsn { entry, ..lsn },
-            None => Lsn { chunk: lsn.chunk - 1, entry: u32::MAX },
-        };
-        let before = before.max(log.last);
         tracing::info!(
             partition = %log.partition, end = %log.end, %base,
             "truncating the rebuilt log to where the journal continues"
         );
-        let note = Note::Truncated { end: base };
-        self.take_note(slot, before, note);
-        self.recovery().expect("entries are replayed in recovery").close_holes(slot, note);
-        self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted: false });
+        self.rewind(slot, base, lsn, false);
+        self.recovery()
+            .expect("entries are replayed in recovery")
+            .close_holes(slot, Note::Truncated { end: base });
         true
     }
 
@@ -341,8 +384,9 @@ impl Storage {
             }
         }
         let Some(slot) = self.replayed_log(partition, lsn) else { return };
+        let is_noted = lsn <= self.replayed(slot).noted;
+        self.replayed(slot).on_note(note);
         let recovery = self.recovery().expect("entries are replayed in recovery");
-        let is_noted = recovery.noted.get(slot.0 as usize).is_some_and(|&noted| lsn <= noted);
         recovery.close_holes(slot, note);
         recovery.entries += 1;
         self.take_note(slot, lsn, note);
@@ -362,16 +406,23 @@ impl Storage {
         let Phase::Recovering(recovery) = std::mem::replace(&mut self.phase, Phase::Running) else {
             unreachable!("the journal is recovered once");
         };
-        let Recovery { start, holes, entries, told, .. } = *recovery;
-        let Some(damaged) = self.judge(&holes) else { return };
-        self.is_clean_start = start == Start::Clean && report.chunks == 0;
+        let Recovery { start, holes, entries, told, logs, .. } = *recovery;
+        let Some(mut damaged) = self.judge(&holes) else { return };
+        let damaged_logs = damaged.len() as u64;
+        let mut is_cut = report.cut.is_some_and(|cut| cut.damaged);
+        if self.salvages() {
+            is_cut |= self.end_salvage(&logs, start, &report, &mut damaged);
+        }
+        self.is_clean_start = start == Start::Clean && report.chunks == 0 && !(is_cut && self.repairs);
         let start = if start == Start::Clean && !self.is_clean_start { Start::Checkpoint } else { start };
         self.refresh_flushed();
         self.unpark();
-        if report.cut.is_some_and(|cut| cut.damaged) {
+        if is_cut {
             self.forget_lost_places();
         }
-        if !self.is_clean_start {
+        if self.is_clean_start {
+            self.slots().collect::<Vec<_>>().into_iter().for_each(|slot| self.check_folder(slot));
+        } else {
             self.untidy = self.slots().collect();
         }
         {
@@ -392,6 +443,8 @@ impl Storage {
         for &(slot, end) in &damaged {
             let note = Note::Truncated { end };
             if self.note(self.now, slot, note).is_ok() {
+                self.events
+                    .extend(self.repairs.then_some(StorageEvent::Repair(slot, RepairEvent::Rewound(end))));
                 self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted: false });
             }
         }
@@ -400,10 +453,14 @@ impl Storage {
             logs: self.by_id.len() as u64,
             segments: self.counts.segments,
             entries,
-            damaged_logs: damaged.len() as u64,
+            damaged_logs,
             journal: report,
         };
-        self.events.push_back(StorageEvent::Recovered(Box::new(report)));
+        if self.salvages() && report.journal.files == 0 && matches!(start, Start::New | Start::Rebuilt) {
+            self.unreported = Some(Box::new(report));
+        } else {
+            self.events.push_back(StorageEvent::Recovered(Box::new(report)));
+        }
     }
 
     /// Whether a deleted partition's folder, if any, is orphaned. A folder is not orphaned if a new log uses it or its
@@ -463,7 +520,7 @@ impl Storage {
                     self.fail(damage);
                     return None;
                 }
-                OnDamage::Truncate => {
+                OnDamage::Truncate | OnDamage::Repair => {
                     tracing::error!(
                         %damage,
                         "truncating at the damage and losing the records after it, as `storage.recovery: truncate` allows"

@@ -59,6 +59,8 @@ impl Storage {
             self.step_compaction(noted);
         }
         if self.is_running() {
+            self.step_scrub();
+            self.step_rewrite();
             self.retain(noted);
             self.step_checkpoint(noted);
             if self.checkpoints.target().is_some() {
@@ -109,7 +111,9 @@ impl Storage {
         let reads = self.reader.poll_timeout(self.now);
         let others =
             [reads, self.retention_due(), self.roll_due(), self.compaction_due(), self.checkpoint_due()];
-        [journal, self.no_space_until, turn, self.adoptions.due()].into_iter().chain(others).flatten().min()
+        let repairs = [self.scrub_due(), self.rewrite_due()];
+        let all = [journal, self.no_space_until, turn, self.adoptions.due()].into_iter().chain(others);
+        all.chain(repairs).flatten().min()
     }
 
     /// Runs after each input: handles the events of the journal and the reader, and advances any shutdown in progress.
@@ -120,6 +124,10 @@ impl Storage {
         self.compactions.begin_turn();
         self.pump();
         self.drain_reader();
+        let journal = self.journal.as_deref();
+        let has_tried =
+            |_: &mut _| journal.is_some_and(|journal| journal.stats().files > 0 || journal.cannot_grow());
+        self.events.extend(self.unreported.take_if(has_tried).map(StorageEvent::Recovered));
         if self.is_running() && !self.parked.is_empty() && !self.journal_comes_first() {
             self.unpark();
         }
@@ -144,6 +152,12 @@ impl Storage {
                 JournalEvent::ReplayedNote { partition, note, lsn } => {
                     self.replay_note(partition, note, lsn);
                 }
+                JournalEvent::ReplayedMark { partition, mark, lsn } if self.repairs => {
+                    self.replay_mark(partition, mark, lsn);
+                }
+                JournalEvent::ReplayedMark { .. } => {}
+                JournalEvent::Lost { partition, upto } => self.on_lost(partition, upto),
+                JournalEvent::CheckpointOutdated => self.recover_without_checkpoint(),
                 JournalEvent::Recovered(report) => self.on_journal_recovered(report),
                 JournalEvent::Flushed { upto } => {
                     self.flushed = upto.0;
@@ -194,6 +208,8 @@ impl Storage {
         match what {
             UnderWay::Return(step) => self.on_return_event(step, event),
             UnderWay::Recovery => self.on_recovery_event(event),
+            UnderWay::Scrub => self.on_scrub_event(event),
+            UnderWay::Rewrite => self.on_rewrite_event(event),
             UnderWay::SyncFile(..) | UnderWay::SyncFolder(..) | UnderWay::Replace => {
                 self.on_checkpoint_event(what, event);
             }
@@ -230,6 +246,7 @@ impl Storage {
             Phase::Running if self.stop == Stop::No => {
                 self.stop = Stop::Dropping;
                 self.cancel_compaction();
+                self.cancel_rewrite();
                 self.go_on();
             }
             Phase::Running | Phase::Stopped | Phase::Failed => {}
@@ -244,7 +261,11 @@ impl Storage {
 
     /// Completes shutdown once the final checkpoint is written, or if it cannot be written.
     fn settle_stop(&mut self) {
-        if self.stop != Stop::Settling || !self.is_running() || self.compactions.is_busy() {
+        if self.stop != Stop::Settling
+            || !self.is_running()
+            || self.compactions.is_busy()
+            || self.rewriting.is_some()
+        {
             return;
         }
         // On a full disk no clean checkpoint can be made. But the

@@ -217,15 +217,21 @@ impl Storage {
             self.amend(slot, &[], syncs, Then::Secured);
             return;
         }
-        let lacking = is_there.iter().position(|is_there| !is_there).map(|at| log.segments[at]);
-        if let Some(segment) = lacking {
+        let lacking = log.segments.iter().zip(is_there).filter(|(_, is_there)| !is_there);
+        for (file, segment) in lacking.map(|(s, _)| (FileName::Segment(log.name(s)), *s)).collect::<Vec<_>>()
+        {
             if !self.is_cut_again(slot, segment.end) {
                 if self.is_recovering() {
                     return self.park(slot);
                 }
-                let file = FileName::Segment(log.name(&segment));
-                let what = "the file is missing or too short";
-                return self.fail(FatalReason::SegmentDamaged { file, position: segment.bytes, what });
+                if !self.repairs {
+                    let what = "the file is missing or too short";
+                    return self.fail(FatalReason::SegmentDamaged { file, position: segment.bytes, what });
+                }
+                self.on_file_lacking(slot, &segment);
+            } else {
+                // The note may leave a part of the segment.
+                self.check_segment(slot, segment.base);
             }
             // A part of the segment is missing. Nothing may be written after the gap.
             self.log_mut(slot).expect("it was just found").is_growing = false;
@@ -305,6 +311,7 @@ impl Storage {
         let window = match result {
             Ok(window) => window,
             Err(DiskError::Missing) => Bytes::new(),
+            Err(error) if self.repairs && error.is_rot() => Bytes::new(),
             Err(error) => return self.fail(FatalReason::SegmentFailed { file, error }),
         };
         let asked = SEEK_BYTES.max(seek.need) as u64;
@@ -352,7 +359,25 @@ impl Storage {
                 let _ = self.take_work(slot);
                 self.park(slot);
             }
+            _ if self.repairs => self.cut_damaged(slot),
             _ => self.fail(FatalReason::SegmentDamaged { file, position, what: "there is no valid batch" }),
+        }
+    }
+
+    /// Applies a truncation to a segment in which damage hides the place to cut at. The file keeps its length, and is
+    /// written anew without the batches behind the new end. Until then, a hole keeps reads from running on into them.
+    fn cut_damaged(&mut self, slot: Slot) {
+        let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
+        let Seek { lsn, end, at, .. } = *seek;
+        let log = self.log(slot).expect("a log with work is kept");
+        let (mut segments, start) = (log.segments.clone(), log.moved.start.min(end));
+        let removed: Vec<SegmentMeta> = segments.drain(at + 1..).collect();
+        segments[at].end = end;
+        self.reader.forget(log.name(&segments[at]));
+        self.on_damaged(slot, &segments[at], Offset(end.0 - 1)..end);
+        let then = Then::Noted { lsn, segments, start, end, grows: Growth::Closed };
+        if self.amend(slot, &removed, VecDeque::new(), then) {
+            self.reconsider(slot);
         }
     }
 

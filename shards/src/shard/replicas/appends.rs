@@ -126,6 +126,9 @@ impl Replicas {
         // A lost marker leaves its transaction hanging, so it does not wait for the flush interval.
         let urgency =
             if header.attributes.is_control() { Urgency::Sync } else { urgency(partition.durability()) };
+        if partition.compares {
+            self.storage.mark_committed(self.now, slot, partition.high_watermark(), bytes.len());
+        }
         let marker =
             self.storage.append(self.now, slot, base, epoch, header, bytes, urgency).map_err(refused)?;
         partition.appended(self.now, header, base);

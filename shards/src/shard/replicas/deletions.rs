@@ -1,5 +1,5 @@
-//! Handles DeleteRecords requests. A request is answered once the new log start offset is durable on this node and
-//! known to every in-sync follower. This ensures that no later leader serves the deleted records.
+//! Handles DeleteRecords requests. A request is answered once the new log start offset is durable on every in-sync
+//! replica. This ensures that no later leader serves the deleted records.
 
 use std::collections::VecDeque;
 
@@ -33,15 +33,15 @@ impl Replicas {
     ) -> Result<(), PartitionError> {
         let partition = &mut self.partitions[slot];
         let start = partition.delete_before(before)?;
-        if start == partition.log_start() {
-            self.answer(to, Answer::Deleted(Ok(start)));
-            return Ok(());
+        // A repeated request waits as long as the first one.
+        let mut marker = None;
+        if start > self.storage.flushed_start(slot) {
+            marker = Some(self.storage.advance_start(self.now, slot, start).map_err(refused)?);
+            partition.start_at(start);
+            self.mark(slot);
         }
-        let marker = self.storage.advance_start(self.now, slot, start).map_err(refused)?;
-        partition.start_at(start);
-        self.mark(slot);
-        self.deletions.push_back(Deletion { marker: Some(marker), to, slot, start, deadline });
-        self.timers.set_at_latest(Timer::Deletions, deadline);
+        self.deletions.push_back(Deletion { marker, to, slot, start, deadline });
+        self.finish_deletions();
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 //! their followers, and [`Replicas::progressed`] lists the replicas with progress to report to their leaders.
 
 mod appends;
+mod damage;
 mod deferred;
 mod deletions;
 mod names;
@@ -16,14 +17,16 @@ mod table;
 mod tracer;
 mod transactions;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
 
 use self::appends::Held;
 pub use self::appends::urgency;
 use self::deletions::Deletion;
 pub use self::names::Topics;
 pub use self::producers::ProducerBudget;
-pub use self::reads::{Reads, StreamRead};
+pub use self::reads::{Reads, RepairRead, StreamRead};
 pub use self::table::Partitions;
 use super::ShardConfig;
 use crate::batch::{BatchHeader, Excess};
@@ -31,7 +34,7 @@ use crate::ids::{ConnId, Map, Offset, PartitionId, ShardId};
 use crate::log::checkpoint::LogState;
 use crate::log::disk::{DiskEvent, DiskOp, FileName, OpNo};
 use crate::log::journal::{AppendRefused, Marker};
-use crate::log::storage::Storage;
+use crate::log::storage::{ReadFault, Storage};
 use crate::log::{Note, Slot};
 use crate::mail::{Acks, Answer, Durability, Locate, Located, Op, PartitionError, ReplyTo, ShardMail, Token};
 use crate::stats::ShardStats;
@@ -101,6 +104,10 @@ pub struct Replicas {
     pub answers: VecDeque<(ConnId, Token, Answer)>,
     /// The answers that must be sent to sessions on other shards.
     pub mail: VecDeque<(ShardId, ShardMail)>,
+    /// Reads that a repair asked for and that have ended.
+    pub repair_reads: VecDeque<(Slot, RepairRead, Result<Vec<Bytes>, ReadFault>)>,
+    /// The replicas that lack records which no other replica has.
+    pub unrepairable: BTreeSet<Slot>,
     pub stats: ShardStats,
     pub tracer: tracer::Tracer,
 }
@@ -132,6 +139,8 @@ impl Replicas {
             progressed: Vec::new(),
             answers: VecDeque::new(),
             mail: VecDeque::new(),
+            repair_reads: VecDeque::new(),
+            unrepairable: BTreeSet::new(),
             tracer: tracer::Tracer::default(),
             stats: ShardStats {
                 append_latency: histogram(),
@@ -184,6 +193,9 @@ impl Replicas {
         // better. For the same reason, a leader sends no readers to followers outside the ISR.
         if self.is_lease_over() {
             return self.answer(to, Answer::refusal(&op, PartitionError::NotLeader));
+        }
+        if let Some(error) = self.refusal_by_damage(slot) {
+            return self.answer(to, Answer::refusal(&op, error));
         }
         let (op, is_committed) = match op {
             Op::Committed(op) => (*op, true),
@@ -289,6 +301,7 @@ impl Replicas {
         self.timers.cancel(Timer::Waiters(slot));
         self.timers.cancel(Timer::Producers(slot));
         self.partitions.remove(slot);
+        self.unrepairable.remove(&slot);
         self.finish_deletions();
         // This is refused only if the shard's log has failed. In that
         // case the next start finds an unassigned log and removes it.

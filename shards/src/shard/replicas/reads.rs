@@ -1,18 +1,20 @@
 //! Reads records from the logs of a shard. A read from memory is answered at once. A read from a segment is answered
 //! when the disk read completes.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::Replicas;
 use super::search::Search;
 use crate::batch;
 use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, Offset};
-use crate::log::Slot;
 use crate::log::reader::ReadFault;
 use crate::log::storage::{Found, FoundBatch, ReadRequest};
+use crate::log::{Lsn, Slot};
 use crate::mail::{Answer, Located, PartitionError, ReadEnds, ReadError, ReadOut, ReplyTo};
 use crate::partition::Partition;
-use crate::stream::Handle;
+use crate::stream::{Handle, Want};
 
 /// A pending disk read that fetches records from a segment for a follower.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +23,17 @@ pub struct StreamRead {
     pub handle: Handle,
     pub from: Offset,
     pub catches_up: bool,
+}
+
+/// Why a repair reads a log.
+#[derive(Clone, Copy, Debug)]
+pub enum RepairRead {
+    /// Another replica wants these batches.
+    Supply(ConnId, Handle, Want),
+    /// The batches from this offset on are to be set aside.
+    Aside(Offset),
+    /// Producers and transactions are derived from this offset on, unless the log's last cut is another by then.
+    Derive(Offset, Lsn),
 }
 
 /// The fields of [`crate::mail::Op::Read`], with sizes as `usize`.
@@ -60,6 +73,7 @@ enum Then {
     Read(ReplyTo, ReadOp),
     Search(ReplyTo, Search),
     Stream(StreamRead),
+    Repair(RepairRead),
 }
 
 impl Reads {
@@ -143,6 +157,22 @@ impl Replicas {
         }
     }
 
+    /// Reads whole batches from the start of `range`. The result comes in [`Replicas::repair_reads`].
+    pub fn read_for_repair(&mut self, slot: Slot, range: Range<Offset>, bytes_max: usize, why: RepairRead) {
+        let wanted = ReadRequest {
+            from: range.start,
+            below: range.end,
+            bytes_max,
+            first_whole: true,
+            is_urgent: false,
+        };
+        match self.storage.read(self.now, slot, wanted, self.reads.next_ticket()) {
+            Found::Nothing => self.repair_reads.push_back((slot, why, Ok(Vec::new()))),
+            Found::Memory(parts) => self.repair_reads.push_back((slot, why, Ok(parts))),
+            Found::Later => self.reads.wait(Pending { slot, then: Then::Repair(why) }),
+        }
+    }
+
     /// Answers a read with `records`.
     ///
     /// A read that reached the end of the readable records may have returned fewer than `op.watch_below_bytes` bytes.
@@ -185,6 +215,7 @@ impl Replicas {
         let Pending { slot, then } = pending;
         match (result, then) {
             (result, Then::Stream(read)) => return Some((read, result)),
+            (result, Then::Repair(why)) => self.repair_reads.push_back((slot, why, result)),
             (Ok(records), Then::Read(to, op)) => self.finish_read(to, slot, op, records),
             (Ok(records), Then::Search(to, mut search)) => {
                 search.take(records.into_iter().next());
@@ -198,17 +229,17 @@ impl Replicas {
                 self.search(to, slot, search);
             }
             (Err(failed), then) => {
-                if let Some(partition) = self.partitions.get(slot) {
+                // A hole was logged when it was found.
+                if let Some(partition) =
+                    self.partitions.get(slot).filter(|_| !matches!(failed, ReadFault::Hole { .. }))
+                {
                     tracing::error!(partition = %self.named(partition.id), %failed, "the log could not be read");
                 }
-                let error = match failed {
-                    ReadFault::Gone => PartitionError::NotOwned,
-                    _ => PartitionError::StorageFailed,
-                };
+                let error = self.read_error(slot, &failed);
                 match then {
                     Then::Read(to, _) => self.answer(to, Answer::Read(Err(ReadError { error, ends: None }))),
                     Then::Search(to, _) => self.answer(to, Answer::Located(Err(error))),
-                    Then::Stream(_) => unreachable!("returned above"),
+                    Then::Stream(_) | Then::Repair(_) => unreachable!("handled above"),
                 }
             }
         }

@@ -149,4 +149,12 @@ impl Noted for Partitions {
     fn is_fully_replicated(&self, slot: Slot) -> bool {
         self.get(slot).is_some_and(Partition::is_fully_replicated)
     }
+
+    fn removable_below(&self, slot: Slot) -> Offset {
+        self.get(slot).map_or(Offset::ZERO, Partition::removable_below)
+    }
+
+    fn derived_end(&self, slot: Slot) -> Option<Offset> {
+        self.get(slot)?.derived_end()
+    }
 }

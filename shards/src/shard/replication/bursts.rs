@@ -23,6 +23,9 @@ pub(super) enum Kind {
     FollowerDiverged,
     Truncated,
     Emptied,
+    Compared,
+    Uncompared,
+    Repaired,
 }
 
 impl Kind {
@@ -33,6 +36,9 @@ impl Kind {
             Self::FollowerDiverged => "followers' logs that diverge",
             Self::Truncated => "logs truncated where the leader's log diverges",
             Self::Emptied => "logs restarted where the leader's log begins",
+            Self::Compared => "leads passed on to a replica with a better log",
+            Self::Uncompared => "leaders whose logs too few replicas have confirmed",
+            Self::Repaired => "repaired replicas",
         }
     }
 }

@@ -17,7 +17,13 @@ use crate::partition::Partition;
 ///
 /// Each batch carries the leader epoch of its offsets. The parameter `epoch` is the fallback for offsets whose epoch
 /// the log does not know.
-fn fill(partition: &Partition, mut from: Offset, to: Offset, epoch: LeaderEpoch, parts: &mut Vec<Bytes>) {
+pub(super) fn fill(
+    partition: &Partition,
+    mut from: Offset,
+    to: Offset,
+    epoch: LeaderEpoch,
+    parts: &mut Vec<Bytes>,
+) {
     while from < to {
         let known = partition.epoch_of(from).unwrap_or(epoch);
         let end = partition.end_of_epoch(known).map_or(to, |known| known.end);

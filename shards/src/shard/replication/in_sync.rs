@@ -8,7 +8,7 @@ use super::{Replication, Timer};
 use crate::ids::{NodeId, PartitionEpoch, PartitionId};
 use crate::log::Slot;
 use crate::mail::IsrRefusal;
-use crate::partition::isr::FollowerLag;
+use crate::partition::isr::{FollowerLag, NodeStatus};
 use crate::shard::replicas::Replicas;
 use crate::time::Instant;
 
@@ -45,10 +45,16 @@ impl Replication {
 
     fn propose_isr(&mut self, replicas: &mut Replicas, slot: Slot, look_for_lag: bool) {
         let Some(partition) = replicas.partitions.get_mut(slot) else { return };
-        let nodes = &self.nodes;
+        // A follower that does not know its producers and transactions could not lead.
+        let status = |node| {
+            let is_blind = self.standings(slot).any(|(of, standing)| of.node == node && standing.is_blind);
+            self.nodes
+                .get(&node)
+                .map(|&status| NodeStatus { eligible: status.eligible && !is_blind, ..status })
+        };
         let before = partition.in_sync().map_or(0, |in_sync| in_sync.len());
         let lag_max = look_for_lag.then_some(self.config.lag_max);
-        if let Some(change) = partition.propose_isr(self.now, lag_max, |node| nodes.get(&node).copied()) {
+        if let Some(change) = partition.propose_isr(self.now, lag_max, status) {
             let isr: Vec<NodeId> = change.isr.iter().map(|(node, _)| *node).collect();
             self.counters.isr_shrinks += u64::from(isr.len() < before);
             self.counters.isr_expands += u64::from(isr.len() > before);

@@ -31,7 +31,10 @@ use crate::partition::Partition;
 use crate::partition::isr::Ends;
 use crate::partition::leader::Followed;
 use crate::shard::replicas::{Replicas, StreamRead};
-use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, StreamError, Subscribe};
+use crate::stream::{
+    Ack, FromFollower, FromLeader, Handle, Messages, Refusal, Repair, Standing, StreamError, Subscribe,
+    WithRepair,
+};
 use crate::time::Instant;
 
 /// The interval between sends to followers outside the ISR once their limit on bytes in flight is reached. These extra
@@ -63,6 +66,8 @@ pub(super) struct Outflow {
     timed: Option<(Handle, Offset, Instant)>,
     /// Record bytes sent since the stream was opened.
     bytes_sent: u64,
+    /// What the follower has said of the log for which it is about to subscribe.
+    announced: Option<(Handle, Standing)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -79,6 +84,8 @@ struct Sub {
     /// count resets only when the follower acknowledges that offset.
     under_way: (usize, Offset),
     urgency: CatchUpUrgency,
+    /// What the follower last said of its log, or `None` if its release says nothing.
+    standing: Option<Standing>,
 }
 
 impl Outflow {
@@ -152,15 +159,29 @@ impl Replication {
         conn: ConnId,
         frame: &Bytes,
     ) -> Result<(), StreamError> {
-        for message in Messages::<FromFollower>::new(frame) {
+        for message in Messages::<WithRepair<FromFollower>>::new(frame) {
             let message = message?;
-            if !self.is_greeted(conn) && !matches!(message, FromFollower::Hello(_)) {
+            if !self.is_greeted(conn) && !matches!(message, WithRepair::Plain(FromFollower::Hello(_))) {
                 return Err(StreamError::NotAStream);
             }
+            let message = match message {
+                WithRepair::Plain(message) => message,
+                WithRepair::Repair(handle, message) => {
+                    self.on_follower_repair(replicas, conn, handle, message)?;
+                    continue;
+                }
+            };
             match message {
                 FromFollower::Hello(hello) => self.greet(replicas, conn, hello)?,
-                FromFollower::Subscribe(asked) => self.on_subscribe(replicas, conn, &asked)?,
-                FromFollower::Unsubscribe { handle } => self.end_subscription(conn, handle),
+                FromFollower::Subscribe(asked) => {
+                    let announced = self.out(conn).and_then(|out| out.announced.take());
+                    let standing = announced.filter(|(handle, _)| *handle == asked.handle).map(|(_, s)| s);
+                    self.on_subscribe(replicas, conn, &asked, standing)?;
+                }
+                FromFollower::Unsubscribe { handle } => {
+                    self.candidacies.unsubscribe(conn, handle);
+                    self.end_subscription(conn, handle);
+                }
                 FromFollower::Ack(ack) => self.on_ack(replicas, conn, ack)?,
                 FromFollower::Credit { bytes } => {
                     if let Some(out) = self.out(conn) {
@@ -176,11 +197,47 @@ impl Replication {
         Ok(())
     }
 
-    fn on_subscribe(
+    fn on_follower_repair(
+        &mut self,
+        replicas: &mut Replicas,
+        conn: ConnId,
+        handle: Handle,
+        message: Repair,
+    ) -> Result<(), StreamError> {
+        let Some(out) = self.out(conn) else { return Ok(()) };
+        match (message, out.subs.get_mut(&handle)) {
+            (Repair::Standing(standing), Some(sub)) => {
+                sub.standing = Some(standing);
+                let slot = sub.slot;
+                self.agree_on_removal(replicas, slot);
+                self.reconsider(replicas, slot);
+                self.wake_repair(replicas, slot);
+            }
+            (Repair::Standing(standing), None) => out.announced = Some((handle, standing)),
+            (Repair::Want(want), Some(&mut Sub { slot, .. })) => {
+                self.supply(replicas, slot, (conn, handle), want, true)
+            }
+            (Repair::Want(_), None) => {}
+            (Repair::Supply(supply), _) => self.on_supply(replicas, (conn, handle), supply),
+            (Repair::Terms(_), _) => return Err(StreamError::Impossible("a leader's terms from a follower")),
+        }
+        Ok(())
+    }
+
+    /// Returns the subscribers of a partition that have described their logs.
+    pub(super) fn standings(&self, slot: Slot) -> impl Iterator<Item = (Subscriber, Standing)> {
+        self.subscribers.get(&slot).into_iter().flatten().filter_map(|subscriber| {
+            let Side::Out(out) = &self.streams.get(&subscriber.conn)?.side else { return None };
+            Some((*subscriber, out.subs.get(&subscriber.handle)?.standing?))
+        })
+    }
+
+    pub(super) fn on_subscribe(
         &mut self,
         replicas: &mut Replicas,
         conn: ConnId,
         asked: &Subscribe,
+        standing: Option<Standing>,
     ) -> Result<(), StreamError> {
         let Some(stream) = self.streams.get(&conn) else { return Ok(()) };
         let (node, registration) = (stream.node, stream.epoch);
@@ -203,6 +260,9 @@ impl Replication {
             self.refuse(conn, handle, Refusal::Unavailable);
             return Ok(());
         }
+        if self.takes_answer(replicas, slot, conn, asked, standing) {
+            return Ok(());
+        }
         let partition = &mut replicas.partitions[slot];
         match partition.follow(node, registration, asked) {
             Followed::Accepted { epoch } => {
@@ -222,9 +282,15 @@ impl Replication {
                     is_busy: false,
                     under_way: (0, next),
                     urgency: CatchUpUrgency::default(),
+                    standing,
                 };
                 if let Some(out) = self.out(conn) {
                     out.subs.insert(handle, sub);
+                }
+                if standing.is_some() {
+                    self.agree_on_removal(replicas, slot);
+                    self.tell_terms(replicas, slot, Subscriber { node, conn, handle });
+                    self.wake_repair(replicas, slot);
                 }
                 if let Some(encoder) = self.say(conn) {
                     encoder.from_leader(FromLeader::Accepted { handle, leader_epoch: epoch, ends });
@@ -245,7 +311,7 @@ impl Replication {
         Ok(())
     }
 
-    fn refuse(&mut self, conn: ConnId, handle: Handle, reason: Refusal) {
+    pub(super) fn refuse(&mut self, conn: ConnId, handle: Handle, reason: Refusal) {
         self.counters.subscriptions_refused += 1;
         if let Some(encoder) = self.say(conn) {
             encoder.from_leader(FromLeader::Refused { handle, reason });
@@ -414,6 +480,10 @@ impl Replication {
             let Some(sub) = out.subs.get_mut(&handle) else { continue };
             sub.is_busy = false;
             let Some(partition) = replicas.partitions.get(sub.slot) else { continue };
+            if sub.next < partition.log_start() {
+                self.overtake(conn, handle, partition);
+                continue;
+            }
             let credit = usize::try_from(out.credit).unwrap_or(0);
             let end = partition.log_end();
             let most = if catches_up {
@@ -457,6 +527,17 @@ impl Replication {
                 }
             }
         }
+    }
+
+    /// Ends a subscription whose next records were deleted. Fillers in their place would hide the markers and sequence
+    /// numbers among them, so the follower starts anew (rule R38).
+    fn overtake(&mut self, conn: ConnId, handle: Handle, partition: &Partition) {
+        self.end_subscription(conn, handle);
+        self.refuse(
+            conn,
+            handle,
+            Refusal::OutOfRange { start: partition.log_start(), end: partition.log_end() },
+        );
     }
 
     fn send_records(
@@ -531,13 +612,20 @@ impl Replication {
         let Some(sub) = out.subs.get_mut(&handle).filter(|sub| sub.next == from) else { return };
         sub.is_busy = false;
         let slot = sub.slot;
+        if let Some(partition) =
+            replicas.partitions.get(slot).filter(|partition| from < partition.log_start())
+        {
+            return self.overtake(conn, handle, partition);
+        }
         match result {
             Ok(batches) if !batches.is_empty() => {
                 self.send_records(replicas, conn, handle, catches_up, batches)
             }
             // The follower subscribes again after a delay, and gets what the log holds at that time.
             nothing => {
-                if let (Some(partition), Err(failed)) = (replicas.partitions.get(slot), &nothing) {
+                if let (Some(partition), Err(failed)) = (replicas.partitions.get(slot), &nothing)
+                    && !matches!(failed, ReadFault::Hole { .. })
+                {
                     let partition = replicas.named(partition.id);
                     tracing::error!(%partition, %failed, "the log could not be read for a follower");
                 }

@@ -10,11 +10,14 @@
 //! stream replaces an older stream between the same shards in the same direction.
 
 mod bursts;
+mod candidacy;
 mod fill;
 mod following;
 mod in_sync;
 mod leading;
+mod repair;
 mod roles;
+mod terms;
 mod urgency;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,15 +31,19 @@ use crate::front::CloseReason;
 use crate::front::Throttles;
 use crate::ids::{ConnId, Map, NodeId, RegistrationEpoch, ShardId};
 use crate::log::Slot;
+use crate::log::journal::Marker;
 use crate::mail::{IsrChange, PeerNode};
 use crate::partition::isr::NodeStatus;
+use crate::repair::{Handover, Peer};
 use crate::stats::{FollowerStats, Latencies, ReplicationStats};
 use crate::stream::{Encoder, FRAME_BYTES_WANTED, Hello, StreamError, VERSION};
 use crate::time::{Instant, TimerTable};
 
 use bursts::Bursts;
+use candidacy::Candidacies;
 use following::{Following, Inbox};
 use leading::{Outflow, Subscriber};
+use repair::Repairs;
 
 /// Followers outside the ISR are sent records only while less than `1 / CATCH_UP_SHARE` of the connection's
 /// flow-control window is in use. Records sent to in-sync followers also count as use.
@@ -63,6 +70,14 @@ enum Timer {
     Lag,
     /// Logs the number of events that got no line of their own.
     Summary,
+    /// Ends an elected replica's wait for answers, or repeats its request to pass the lead on.
+    Candidate(Slot),
+    /// Passes on the lead of a replica whose hole was not repaired at once.
+    Resign(Slot),
+    /// Takes the next step of a replica's repair.
+    Repair(Slot),
+    /// Gives up waiting for the batches that a repair asked for.
+    Want,
 }
 
 /// This shard's replication streams, and the known status of the peer nodes.
@@ -72,6 +87,14 @@ pub(super) struct Replication {
     /// The current time, as given to the shard with its latest input.
     pub now: Instant,
     nodes: BTreeMap<NodeId, NodeStatus>,
+    /// What each node can do. Empty if this shard takes no part in comparisons and repairs.
+    peers: BTreeMap<NodeId, Peer>,
+    candidacies: Candidacies,
+    /// Requests to pass a lead on that have not been sent to the control core yet.
+    handovers: Vec<Handover>,
+    repairs: Repairs,
+    /// Replicas that go on once the journal is flushed to a position, because it holds a note or a mark of theirs.
+    after_flush: BTreeSet<(Marker, Slot)>,
     streams: Map<ConnId, Stream>,
     following: Following,
     /// The subscriptions to each partition that this shard leads.
@@ -129,6 +152,11 @@ impl Replication {
             config,
             now: Instant::ZERO,
             nodes: BTreeMap::new(),
+            peers: BTreeMap::new(),
+            candidacies: Candidacies::default(),
+            handovers: Vec::new(),
+            repairs: Repairs::default(),
+            after_flush: BTreeSet::new(),
             streams: Map::default(),
             following: Following::default(),
             subscribers: Map::default(),
@@ -202,6 +230,10 @@ impl Replication {
                 Timer::Throttle => self.release_throttled(),
                 Timer::Lag => self.check_lag(replicas),
                 Timer::Summary => self.log_summary(replicas.shard),
+                Timer::Candidate(slot) => self.decide(replicas, slot),
+                Timer::Resign(slot) => self.resign_if_damaged(replicas, slot),
+                Timer::Repair(slot) => self.step_repair(replicas, slot),
+                Timer::Want => self.on_want_overdue(replicas),
             }
         }
     }
@@ -393,6 +425,7 @@ impl Replication {
             }
         }
         self.reconsider_all(replicas);
+        self.decide_all(replicas);
     }
 
     /// Sends the collected messages and ISR proposals.
@@ -401,6 +434,7 @@ impl Replication {
             && replicas.progressed.is_empty()
             && self.active.is_empty()
             && self.isr_proposals.is_empty()
+            && self.handovers.is_empty()
             && self.following.is_quiet();
         if is_quiet {
             return;
@@ -408,6 +442,9 @@ impl Replication {
         if !self.isr_proposals.is_empty() {
             let changes = std::mem::take(&mut self.isr_proposals);
             self.outputs.push_back(Out::AlterIsr(changes));
+        }
+        if !self.handovers.is_empty() {
+            self.outputs.push_back(Out::HandOver(std::mem::take(&mut self.handovers)));
         }
         self.look_at_changes(replicas);
         for slot in std::mem::take(&mut replicas.progressed) {

@@ -19,11 +19,36 @@ impl Replication {
         }
     }
 
-    pub fn assign(&mut self, replicas: &mut Replicas, assignment: &Assignment) {
-        let slot = replicas.storage.open(assignment.partition);
+    pub fn assign_all(&mut self, replicas: &mut Replicas, assignments: &[Assignment]) {
+        let has_lost_logs = replicas.storage.take_lost_logs();
+        for assignment in assignments {
+            let is_new = replicas.storage.slot(assignment.partition).is_none();
+            let slot = replicas.storage.open(assignment.partition);
+            if is_new && has_lost_logs {
+                replicas.storage.suspect_tail(slot, true);
+            }
+            self.assign(replicas, slot, assignment);
+        }
+        self.candidacies.elected.clear();
+    }
+
+    fn assign(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
         replicas.storage.configure(slot, &assignment.config.log);
         let partition = replicas.partitions.get_or_new(slot, assignment.partition);
-        match partition.assign(replicas.now, assignment) {
+        if assignment.partition_epoch < partition.partition_epoch() {
+            return;
+        }
+        partition.compares = self.all_repair(&assignment.replicas);
+        if self.stands(replicas, slot, assignment) {
+            self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
+            self.decide(replicas, slot);
+        } else {
+            self.take_role(replicas, slot, assignment);
+        }
+    }
+
+    pub(super) fn take_role(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
+        match replicas.partitions[slot].assign(replicas.now, assignment) {
             Assigned::Stale => return,
             Assigned::Leading => {
                 self.dismiss_strangers(replicas, slot);
@@ -33,6 +58,7 @@ impl Replication {
                 self.unfollow(slot);
                 replicas.refuse_waiters(slot);
                 self.dismiss(slot, Refusal::FencedEpoch);
+                self.join_as_leader(replicas, slot);
                 self.begin_to_lead(replicas, slot);
             }
             // The durability setting may have changed, and with it the end of the log that counts as acknowledged.
@@ -47,6 +73,8 @@ impl Replication {
             }
         }
         replicas.finish_deletions();
+        replicas.storage.on_removable(slot);
+        self.wake_repair(replicas, slot);
     }
 
     /// Completes the pending requests that are now satisfied, and proposes an ISR change if necessary. Call this when
@@ -79,6 +107,8 @@ impl Replication {
         let Some(slot) = replicas.storage.slot(id) else { return };
         self.unfollow(slot);
         self.end_role(replicas, slot);
+        self.withdraw(replicas, slot);
+        self.forget_repair(slot);
         replicas.remove(slot);
     }
 }

@@ -208,7 +208,7 @@ impl World {
                 state.nodes = nodes.to_vec();
             }
             FromControl::IsrRefused { partition, refusal, .. } => state.refused.push((partition, refusal)),
-            FromControl::CatchUpLimit(_) => {}
+            FromControl::CatchUpLimit(_) | FromControl::Repair(_) => {}
             FromControl::Lease { until } => state.lease = Some(until),
             FromControl::Stats { .. } | FromControl::Op { .. } | FromControl::Verified { .. } => {}
         }

@@ -414,6 +414,7 @@ impl Plane<SimWire> for Planes {
                 return self.transactions.on_answer(number, answer, cx);
             }
             ToControl::Answer { number, answer } => ToControl::Answer { number, answer },
+            ToControl::HandOver(handovers) => ToControl::HandOver(handovers),
             ToControl::Stopped => ToControl::Stopped,
             ToControl::Dial { .. } | ToControl::Stats { .. } => return Ok(()),
         };

@@ -565,6 +565,7 @@ impl World {
     fn on_event(&mut self, event: StorageEvent) -> Verdict {
         self.tell(|| format!("   {}", in_words(&event)));
         match event {
+            StorageEvent::Repair(..) => unreachable!("this log repairs nothing"),
             StorageEvent::Restored { slot, state } => {
                 let fresh = xxh3_64(format!("{}{}", self.counts.lives, state.partition).as_bytes()) >> 2;
                 let i = self.index(state.partition)?;

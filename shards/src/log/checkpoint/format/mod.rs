@@ -50,12 +50,17 @@
 //! - the list of producer undo records (`superseded`): base offset of a batch (delta), the producer's state before that
 //!   batch. The state is encoded as above. An unknown producer has epoch 0 and no batches;
 //! - the transaction state (`ledger`), only if the log has transactions; see `format/ledger.rs`.
+//!
+//! A damaged log has a second record; see `format/damage.rs`.
 
+mod damage;
 mod ledger;
+
+use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Checkpoint, LogState, ProducedBatch, ProducerState, Resume, Superseded};
+use super::{Checkpoint, Damage, LogState, ProducedBatch, ProducerState, Resume, Superseded};
 use crate::ids::{
     LeaderEpoch, Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, Sequence, ShardId, TopicId,
 };
@@ -73,6 +78,8 @@ const VERSION: u32 = 2;
 const VERSION_ADOPTED: u32 = 3;
 /// The format version that a checkpoint needs if any of its logs has transactions.
 const VERSION_TRANSACTIONS: u32 = 4;
+/// The format version that a checkpoint needs while any of its logs is damaged.
+const VERSION_DAMAGE: u32 = 5;
 const HEADER_BYTES: usize = 32;
 /// Size in bytes of a record's fixed-length fields, which precede the varints.
 const RECORD_HEADER_BYTES: usize = 24;
@@ -111,13 +118,21 @@ impl Encoder {
 
     /// Adds the state of one log. Each log is added once, in any order.
     pub fn log(&mut self, log: &LogState) {
-        let version = version_for(log);
+        self.record(version_for(log), |out| put_log(out, log));
+    }
+
+    /// Adds what a log is known to lack.
+    pub fn damage(&mut self, partition: PartitionId, damage: &Damage) {
+        self.record(VERSION_DAMAGE, |out| damage::put(out, partition, damage));
+    }
+
+    fn record(&mut self, version: u32, put: impl FnOnce(&mut BytesMut)) {
         if version > self.version {
             self.raise_version(version);
         }
         let start = self.part.len();
         self.part.put_bytes(0, RECORD_PREFIX_BYTES);
-        put_log(&mut self.part, log);
+        put(&mut self.part);
         let record = &mut self.part[start..];
         let len = u32::try_from(record.len() - RECORD_PREFIX_BYTES).expect("the state of one log is small");
         record[4..8].copy_from_slice(&len.to_be_bytes());
@@ -306,6 +321,11 @@ impl Checkpoint {
     /// Parses a whole checkpoint file and sorts its logs by partition. Allocates at most a small
     /// multiple of the file's length.
     pub fn parse(bytes: &[u8]) -> Result<Self, BadCheckpoint> {
+        Self::parse_with_damage(bytes).map(|(checkpoint, _)| checkpoint)
+    }
+
+    /// Like [`Self::parse`], but also returns what the logs are known to lack.
+    pub fn parse_with_damage(bytes: &[u8]) -> Result<(Self, BTreeMap<PartitionId, Damage>), BadCheckpoint> {
         if bytes.len() < CHECKPOINT_MAGIC.len() {
             return Err(BadCheckpoint::Short);
         }
@@ -317,10 +337,10 @@ impl Checkpoint {
         let (header, mut left) = before.split_at(HEADER_BYTES);
         let mut crc = check(header, 4, 0).ok_or(BadCheckpoint::Crc(0))?;
         let version = u32_at(header, 8);
-        if !(VERSION..=VERSION_TRANSACTIONS).contains(&version) {
+        if !(VERSION..=VERSION_DAMAGE).contains(&version) {
             return Err(BadCheckpoint::Version(version));
         }
-        let mut logs = Vec::new();
+        let (mut logs, mut damaged) = (Vec::new(), BTreeMap::new());
         while !left.is_empty() {
             let position = (before.len() - left.len()) as u64;
             let bad = BadCheckpoint::Crc(position);
@@ -328,17 +348,22 @@ impl Checkpoint {
             let len = RECORD_PREFIX_BYTES + u32_at(prefix, 4) as usize;
             let (record, after) = left.split_at_checked(len).ok_or(bad)?;
             crc = check(record, 0, crc).ok_or(bad)?;
-            let log = parse_log(record, version).map_err(|what| BadCheckpoint::Value { position, what })?;
-            logs.push(log);
+            let value = |what| BadCheckpoint::Value { position, what };
+            match damage::parse(record).map_err(value)? {
+                Some((partition, damage)) => drop(damaged.insert(partition, damage)),
+                None => logs.push(parse_log(record, version).map_err(value)?),
+            }
             left = after;
         }
         let position = before.len() as u64;
         check(trailer, 0, crc).ok_or(BadCheckpoint::Crc(position))?;
         let value = |what| BadCheckpoint::Value { position, what };
-        if u32_at(trailer, 4) as usize != logs.len() {
+        if u32_at(trailer, 4) as usize != logs.len() + damaged.len() {
             return Err(value("the number of logs does not match the count at the end of the file"));
         }
-        if logs.iter().map(version_for).max().unwrap_or(VERSION) != version {
+        if logs.iter().map(version_for).chain(damaged.keys().map(|_| VERSION_DAMAGE)).max().unwrap_or(VERSION)
+            != version
+        {
             return Err(value("the version does not match the content of the logs"));
         }
         logs.sort_unstable_by_key(|log| log.partition);
@@ -354,7 +379,7 @@ impl Checkpoint {
         let shard = u16::try_from(u32_at(header, 12))
             .map_err(|_| BadCheckpoint::Value { position: 0, what: "the shard number is too large" })?;
         let (journal, incarnation) = (u64_at(header, 16), u64_at(header, 24));
-        Ok(Self { shard: ShardId(shard), journal, incarnation, resume, logs })
+        Ok((Self { shard: ShardId(shard), journal, incarnation, resume, logs }, damaged))
     }
 }
 

@@ -1,10 +1,12 @@
 //! Finds the end of the journal's valid data, and tells a torn write from damage. The parent module has the rules.
 
+use std::collections::VecDeque;
+
 use super::{End, Place, READ_BYTES, Recovery, State, is_zero};
 use crate::log::FatalReason;
 use crate::log::disk::SECTOR;
 use crate::log::journal::chunk::ChunkHeader;
-use crate::log::journal::{Cut, CutReason, JournalStart, OnDamage, Resume};
+use crate::log::journal::{Cut, CutReason, JournalEvent, JournalStart, OnDamage, Resume};
 
 impl Recovery {
     /// Handles the end of the valid data in the current file, at `place`.
@@ -22,7 +24,7 @@ impl Recovery {
             match resume {
                 Resume::From { .. } => self.damaged = true,
                 // No later incarnation has written anything.
-                Resume::Clean { .. } if reason.is_none() && is_sure => {
+                Resume::Clean { .. } if reason.is_none() && is_sure && !self.is_cut_short(place) => {
                     self.state = State::Syncing(self.tail.take().unwrap_or(here));
                     return;
                 }
@@ -45,8 +47,17 @@ impl Recovery {
         self.state = State::Behind(end.place, end);
     }
 
-    pub(super) fn look_behind(&mut self, at: Place, end: End) -> Result<(), FatalReason> {
-        if at.index >= self.files.len() {
+    pub(super) fn look_behind(
+        &mut self,
+        at: Place,
+        end: End,
+        events: &mut VecDeque<JournalEvent>,
+    ) -> Result<(), FatalReason> {
+        let is_over = at.index >= self.files.len();
+        if self.salvage(end, is_over, events) {
+            return Ok(());
+        }
+        if is_over {
             return self.judge(end);
         }
         let left = self.size(at.index).saturating_sub(at.position);
@@ -58,6 +69,7 @@ impl Recovery {
             return Ok(());
         };
         if !is_zero(&sector) {
+            self.note_for_salvage(at, &sector);
             if let Some(header) = ChunkHeader::parse(&sector).filter(|h| self.belongs_here(h, at)) {
                 self.incarnation_seen = self.incarnation_seen.max(header.incarnation);
                 self.damaged |=
@@ -96,6 +108,7 @@ impl Recovery {
             let sequence = self.last.sequence + 1;
             self.damage(FatalReason::JournalDamaged { file, position, sequence })?;
         }
+        self.report.cut = self.salvage.cut.or(self.report.cut);
         self.state = State::Syncing(end);
         Ok(())
     }
@@ -104,6 +117,7 @@ impl Recovery {
         self.damaged = true;
         match self.config.on_damage {
             OnDamage::Refuse => return Err(damage),
+            OnDamage::Repair => {}
             OnDamage::Truncate => {
                 tracing::error!(
                     %damage,

@@ -88,16 +88,21 @@
 //!
 //! With `OnDamage::Truncate`, recovery cuts the log at the damage. The sequence numbers of the lost chunks are then
 //! reused, and the checkpoint names a position that no longer exists. The `storage` module must therefore replace the
-//! checkpoint before anything new is acknowledged.
+//! checkpoint before anything new is acknowledged. With `OnDamage::Repair`, the replay first goes on behind the damage
+//! (`salvage.rs`).
 
 mod begin;
 mod end;
+mod salvage;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::chunk::{BadFileHeader, Body, CHUNK_BYTES_MAX, ChunkHeader, Entry, FileHeader, read_entries};
+use self::salvage::Salvage;
+use super::chunk::{
+    BadFileHeader, Body, CHUNK_BYTES_MAX, ChunkHeader, Entry, FileHeader, read_entries, salvage_entries,
+};
 use super::files::{Begun, FoundFiles, UNUSABLE};
 use super::{
     CUT_SHORT, CutReason, JournalConfig, JournalEvent, JournalStart, LogPosition, OpCounter, RecoveryReport,
@@ -137,6 +142,8 @@ pub(super) enum Step {
     /// Recovery needs the result of another disk operation.
     GoOn,
     Recovered(Box<Recovered>),
+    /// See [`JournalEvent::CheckpointOutdated`].
+    Outdated,
 }
 
 #[derive(Debug)]
@@ -187,6 +194,7 @@ pub(super) struct Recovery {
     /// Minimum length of a disk read, in bytes.
     read_bytes: u64,
     damaged: bool,
+    salvage: Salvage,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -290,6 +298,7 @@ impl Recovery {
             after: nowhere,
             read_bytes: PEEK_BYTES,
             damaged: false,
+            salvage: Salvage::default(),
         }
     }
 
@@ -330,7 +339,7 @@ impl Recovery {
                 self.begin()?;
             }
             DiskEvent::Read { op, result } if self.asked == Some(op) => {
-                let bytes = result.map_err(failed)?;
+                let bytes = self.zeros_if_rotten(result).map_err(failed)?;
                 // Reads stay within the listed size, so a shorter result is an error.
                 if bytes.len() != self.window.len as usize {
                     return Err(failed(CUT_SHORT));
@@ -346,6 +355,9 @@ impl Recovery {
         }
         self.asked = None;
         while self.wanted.is_none() {
+            if self.salvage.is_outdated {
+                return Ok(Step::Outdated);
+            }
             if let Some(recovered) = self.advance(events)? {
                 return Ok(Step::Recovered(Box::new(recovered)));
             }
@@ -362,7 +374,7 @@ impl Recovery {
             State::Front(end) => self.read_front(end)?,
             State::File(index) => self.enter_file(index)?,
             State::Chunk(at) => self.read_chunk(at, events),
-            State::Behind(at, end) => self.look_behind(at, end)?,
+            State::Behind(at, end) => self.look_behind(at, end, events)?,
             State::Syncing(end) => match self.unsynced.front() {
                 Some(&(file, _)) => self.wanted = Some(Wanted::Sync(file)),
                 None => return Ok(Some(self.finish(end))),
@@ -475,7 +487,8 @@ impl Recovery {
             return;
         };
         let mut entries = std::mem::take(&mut self.entries);
-        if read_entries(&header, &chunk, &mut entries) {
+        let read = if header.sequence <= self.salvage.flushed { salvage_entries } else { read_entries };
+        if read(&header, &chunk, &mut entries) {
             self.replay(at, &header, &chunk, &entries, events);
         } else {
             self.ends_at(at, Some(CutReason::Entry));
@@ -506,10 +519,9 @@ impl Recovery {
         entries: &[Entry],
         events: &mut VecDeque<JournalEvent>,
     ) {
-        if at.position == SECTOR as u64 {
+        if self.begun.last().is_none_or(|begun| begun.file < header.file) {
             let file = self.entered.expect("a file is entered by its header");
-            let begun = Begun { file: header.file, sequence: header.sequence, oldest: file.oldest };
-            self.begun.push(begun);
+            self.begun.push(Begun { file: header.file, sequence: file.first, oldest: file.oldest });
         }
         self.read_bytes = READ_BYTES;
         self.tail = None;
@@ -541,6 +553,8 @@ impl Recovery {
                     self.report.notes += 1;
                     JournalEvent::ReplayedNote { partition, note, lsn }
                 }
+                Body::Mark(mark) => JournalEvent::ReplayedMark { partition, mark, lsn },
+                Body::Damaged => JournalEvent::Lost { partition: Some(partition), upto: lsn },
             });
         }
         self.state = State::Chunk(Place { position: at.position + header.len() as u64, ..at });
@@ -562,7 +576,7 @@ impl Recovery {
             at.position = 0;
         }
         // Damage can end the log in a file that was full and adopted, or before one.
-        if self.damaged && at.position > 0 {
+        if (self.damaged || self.salvage.cut.is_some()) && at.position > 0 {
             at = LogPosition { file: FileNo(at.file.0 + 1), position: 0 };
         }
         let unused = self.files.iter_mut().filter(|(file, _)| LogPosition { file: *file, position: 0 } >= at);

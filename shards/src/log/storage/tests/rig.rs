@@ -195,6 +195,7 @@ impl Rig {
     fn on_event(&mut self, event: StorageEvent) {
         match event {
             StorageEvent::Restored { slot, .. } => self.storage.configure(slot, &self.log_config),
+            StorageEvent::Repair(..) => {}
             StorageEvent::Recovered(report) => {
                 self.report = Some(*report);
                 let upto = self.storage.flushed;

@@ -384,7 +384,7 @@ fn missing_records_are_refused_or_cut_off_as_configured() {
                 "{:?}",
                 rig.fatal
             ),
-            OnDamage::Truncate => {
+            _ => {
                 assert_eq!(rig.report.unwrap().damaged_logs, 1);
                 let slot = rig.storage.slot(partition(0)).unwrap();
                 assert_eq!(rig.storage.end(slot), Some(lost.base));

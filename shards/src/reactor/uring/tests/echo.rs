@@ -205,6 +205,7 @@ impl Machine for Echo {
             Input::Control(
                 FromControl::Nodes(_)
                 | FromControl::IsrRefused { .. }
+                | FromControl::Repair(_)
                 | FromControl::Op { .. }
                 | FromControl::CatchUpLimit(_)
                 | FromControl::Verified { .. }

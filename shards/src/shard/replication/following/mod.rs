@@ -14,6 +14,7 @@
 //! - If its log is merely under load, the follower withholds part of the credit. The leader reserves scarce credit for
 //!   in-sync replicas, so catch-up slows down but producers are not delayed.
 
+mod standing;
 mod taking;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +24,9 @@ use bytes::Bytes;
 
 use super::{Frames, Replication, Timer};
 use crate::front::CloseReason;
-use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, ShardId};
+use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, Offset, ShardId};
 use crate::log::Slot;
+use crate::log::journal::Marker;
 use crate::mail::ReadEnds;
 use crate::partition::Partition;
 use crate::partition::follower::Follower;
@@ -98,6 +100,10 @@ struct Followed {
     tries: u32,
     /// Whether an acknowledgement of the partition's progress must still be sent.
     owes_ack: bool,
+    /// Where the leader's epoch begins, if its release says so.
+    epoch_start: Option<Offset>,
+    /// The journal position of the mark that the log has reached `epoch_start`.
+    join: Option<Marker>,
 }
 
 /// Unprocessed data received from a leader on one stream.
@@ -143,7 +149,15 @@ impl Replication {
     }
 
     fn follow_over(&mut self, slot: Slot, link: LinkId) {
-        let followed = Followed { link, handle: None, is_accepted: false, tries: 0, owes_ack: false };
+        let followed = Followed {
+            link,
+            handle: None,
+            is_accepted: false,
+            tries: 0,
+            owes_ack: false,
+            epoch_start: None,
+            join: None,
+        };
         let following = &mut self.following;
         following.followed.insert(slot, followed);
         following.links.entry(link).or_default().wanting.insert(slot);
@@ -263,6 +277,7 @@ impl Replication {
         if let Some(link) = following.links.get_mut(&id) {
             link.asked.insert(slot);
         }
+        self.tell_standing(replicas, slot, (conn, handle));
         if let Some(encoder) = self.say(conn) {
             let ask = Subscribe { handle, partition, leader_epoch, offset, last_epoch };
             encoder.from_follower(FromFollower::Subscribe(ask));

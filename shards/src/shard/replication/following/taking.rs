@@ -13,7 +13,7 @@ use crate::mail::{Durability, ReadEnds};
 use crate::partition::follower::{Misfit, Truncation};
 use crate::shard::io::Out;
 use crate::shard::replicas::{Replicas, urgency};
-use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, StreamError};
+use crate::stream::{FromFollower, FromLeader, Handle, Messages, Refusal, StreamError, WithRepair};
 
 /// The delay before retrying an append that the log could not accept.
 const STALL_WAIT: Duration = Duration::from_millis(10);
@@ -47,7 +47,7 @@ impl Replication {
             let Some((frame, at)) = self.inbox(conn).and_then(|inbox| inbox.frames.pop_front()) else {
                 break;
             };
-            let mut messages = Messages::<FromLeader>::from(&frame, at);
+            let mut messages = Messages::<WithRepair<FromLeader>>::from(&frame, at);
             while let Some(message) = messages.next() {
                 if self.on_leader_message(replicas, conn, message?)?.is_err() {
                     if let Some(inbox) = self.inbox(conn) {
@@ -135,17 +135,24 @@ impl Replication {
         &mut self,
         replicas: &mut Replicas,
         conn: ConnId,
-        message: FromLeader,
+        message: WithRepair<FromLeader>,
     ) -> Result<Result<(), Stalled>, StreamError> {
-        if !self.is_greeted(conn) && !matches!(message, FromLeader::Hello(_)) {
+        if !self.is_greeted(conn) && !matches!(message, WithRepair::Plain(FromLeader::Hello(_))) {
             return Err(StreamError::NotAStream);
         }
+        let message = match message {
+            WithRepair::Plain(message) => message,
+            WithRepair::Repair(handle, message) => {
+                return self.on_leader_repair(replicas, conn, handle, message).map(Ok);
+            }
+        };
         match message {
             FromLeader::Hello(hello) => self.greet(replicas, conn, hello)?,
             FromLeader::Accepted { handle, leader_epoch, ends } => {
                 if let Some(slot) = self.subscribed(replicas, conn, handle, leader_epoch) {
                     self.on_accepted(slot);
                     self.learn(replicas, slot, leader_epoch, ends);
+                    self.wake_repair(replicas, slot);
                 }
             }
             FromLeader::Watermark { handle, ends } => {
@@ -182,7 +189,7 @@ impl Replication {
     }
 
     /// Returns the partition that `handle` names on the stream `conn`, or `None` if that subscription has ended.
-    fn asked(&self, conn: ConnId, handle: Handle) -> Option<Slot> {
+    pub(super) fn asked(&self, conn: ConnId, handle: Handle) -> Option<Slot> {
         let following = &self.following;
         let &slot = following.by_handle.get(&handle)?;
         let link = following.links.get(&following.followed.get(&slot)?.link)?;
@@ -275,6 +282,10 @@ impl Replication {
         let (end, high_watermark) = (partition.log_end(), partition.high_watermark());
         let is_in_sync = partition.follower().is_some_and(|follower| follower.in_sync);
         let name = replicas.named(partition.id).to_string();
+        let (Truncation::Cut { end: kept } | Truncation::Anew { start: kept }) = truncation;
+        if !self.has_set_aside(replicas, slot, kept.max(partition.log_start())..high_watermark) {
+            return self.resubscribe(slot, false);
+        }
         match truncation {
             Truncation::Cut { end: cut } => self.log_event(
                 Kind::Truncated,
@@ -312,7 +323,7 @@ impl Replication {
     }
 
     /// Truncates the log to `end`. Returns whether the journal accepted the truncation.
-    fn cut(&mut self, replicas: &mut Replicas, slot: Slot, end: Offset) -> bool {
+    pub(super) fn cut(&mut self, replicas: &mut Replicas, slot: Slot, end: Offset) -> bool {
         if replicas.storage.truncate(self.now, slot, end).is_err() {
             return false;
         }
@@ -400,7 +411,7 @@ impl Replication {
         Ok(())
     }
 
-    fn unsubscribe(&mut self, conn: ConnId, handle: Handle) {
+    pub(super) fn unsubscribe(&mut self, conn: ConnId, handle: Handle) {
         if let Some(encoder) = self.say(conn) {
             encoder.from_follower(FromFollower::Unsubscribe { handle });
         }
@@ -431,6 +442,9 @@ impl Replication {
         }
         let partition = &mut replicas.partitions[slot];
         let urgency = urgency(partition.durability());
+        if partition.compares {
+            replicas.storage.mark_committed(self.now, slot, partition.high_watermark(), len);
+        }
         let Ok(marker) = replicas.storage.append(self.now, slot, base, batch_epoch, &header, batch, urgency)
         else {
             return Ok(None);
@@ -477,10 +491,8 @@ impl Replication {
                 continue;
             }
             followed.owes_ack = false;
-            let Some(partition) = replicas.partitions.get(slot) else { continue };
-            let (ends, log_start) = (partition.ends(), partition.log_start());
+            let Some(ack) = self.progress(replicas, slot, handle) else { continue };
             if let Some(encoder) = self.say(conn) {
-                let ack = Ack { handle, log_start, log_end: ends.log, flushed_end: ends.flushed };
                 encoder.from_follower(FromFollower::Ack(ack));
             }
             self.flush_when_full(conn);

@@ -1,0 +1,186 @@
+//! Writes one new segment from the batches of a damaged one, and from those that its owner supplies for the gaps.
+//!
+//! The new segment is written as compaction writes one, and has the next generation. So the old one stays valid until
+//! a checkpoint names the new one, and releases that repair nothing read it too.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::{Step, Walk};
+use crate::batch::{self, BatchError};
+use crate::ids::{LeaderEpoch, Offset};
+use crate::log::compaction::output::{Output, Todo};
+use crate::log::disk::{DiskError, DiskEvent, FileName, SegmentName};
+use crate::log::segment::SegmentMeta;
+
+const WRITE_BYTES: usize = 256 * 1024;
+
+#[derive(Debug)]
+pub(in crate::log) struct Rewrite {
+    pub name: SegmentName,
+    /// The offsets that the new segment covers.
+    pub range: Range<Offset>,
+    /// The damaged segment, or `None` if the offsets lie between segments.
+    pub walk: Option<Walk>,
+    /// The offset after the last batch that was written.
+    pub written: Offset,
+    /// The offsets that must be supplied before the work goes on.
+    gap: Range<Offset>,
+    /// Offsets before this one are deleted, so they need not be supplied.
+    log_start: Offset,
+    /// Without a damaged segment, the new one ends when it has this size.
+    bytes_max: u64,
+    begun_ms: i64,
+    output: Option<Output>,
+    todo: VecDeque<Todo>,
+    /// The new segment if there is one, once only disk operations are left.
+    outcome: Option<Option<SegmentMeta>>,
+}
+
+#[derive(Debug)]
+pub(in crate::log) enum Next {
+    /// Carry this out, and pass the result to [`Rewrite::on_disk`].
+    Disk(Todo),
+    /// Pass batches from the start of this range to [`Rewrite::supply`].
+    Wants(Range<Offset>),
+    /// The new segment is durable, or `None` if the work was cancelled and its files are removed.
+    Done(Option<SegmentMeta>),
+}
+
+impl Rewrite {
+    /// Begins to replace the segment that `walk` reads.
+    pub fn of_segment(walk: Walk, log_start: Offset) -> Self {
+        let SegmentMeta { base, end, begun_ms, .. } = walk.segment;
+        let name = SegmentName { generation: walk.name.compactions() + 1, ..walk.name };
+        Self { walk: Some(walk), gap: base..base, log_start, ..Self::of_gap(name, end, u64::MAX, begun_ms) }
+    }
+
+    /// Begins a segment `name` for offsets up to `end` that no file holds.
+    pub fn of_gap(name: SegmentName, end: Offset, bytes_max: u64, begun_ms: i64) -> Self {
+        Self {
+            name,
+            range: name.base..end,
+            walk: None,
+            written: name.base,
+            gap: name.base..end,
+            log_start: name.base,
+            bytes_max,
+            begun_ms,
+            output: None,
+            todo: VecDeque::new(),
+            outcome: None,
+        }
+    }
+
+    /// Returns what is to happen next. Call this only while no disk operation is under way.
+    pub fn next(&mut self) -> Next {
+        loop {
+            if let Some(todo) = self.todo.pop_front() {
+                return Next::Disk(todo);
+            }
+            if let Some(outcome) = self.outcome {
+                return Next::Done(outcome);
+            }
+            let is_full = self.output.as_ref().is_some_and(|output| output.position() >= self.bytes_max);
+            self.gap.start = self.gap.start.max(self.log_start);
+            if !self.gap.is_empty() && !is_full {
+                return Next::Wants(self.gap.clone());
+            }
+            match self.walk.as_mut().map_or(Step::End, Walk::step) {
+                Step::Read { position, len } => {
+                    let file = FileName::Segment(self.walk.as_ref().expect("it asked").name);
+                    return Next::Disk(Todo::Read { file, position, len });
+                }
+                Step::Batch(frame, bytes) => self.add(&bytes, frame.base..frame.end()),
+                Step::Gap(gap) => self.gap = gap,
+                // A truncation can leave a compacted segment without its last batch.
+                Step::End if self.walk.is_some() && self.written.max(self.log_start) < self.range.end => {
+                    self.gap = self.written..self.range.end;
+                }
+                Step::End => {
+                    self.outcome = Some(self.output.take().map(|output| output.close(&mut self.todo)));
+                    self.todo.push_back(Todo::SyncFolder(self.name.partition));
+                }
+            }
+        }
+    }
+
+    fn add(&mut self, batch: &[u8], offsets: Range<Offset>) {
+        let header = batch::parse_header(batch).expect("the batch was checked");
+        let output = self.output.get_or_insert_with(|| Output::new(self.name, self.begun_ms, &mut self.todo));
+        output.add(batch, offsets.start, offsets.end, batch::max_timestamp_ms(&header, batch));
+        if output.buffered_bytes() >= WRITE_BYTES {
+            output.flush(&mut self.todo);
+        }
+        self.written = offsets.end;
+    }
+
+    /// Adds the batches of `batches` that lie in the wanted range. They must leave no offset out.
+    ///
+    /// # Errors
+    /// Fails at the first batch that is damaged or out of place.
+    pub fn supply(&mut self, mut batches: Bytes) -> Result<(), BatchError> {
+        while !batches.is_empty() && !self.gap.is_empty() {
+            let header = batch::parse_header(&batches)?;
+            let (base, epoch) = (header.base(), LeaderEpoch::from_wire(header.leader_epoch));
+            let is_whole = batches.get(..header.len as usize).is_some_and(batch::check_crc);
+            let (Some(base), Some(epoch), true) = (base, epoch, is_whole) else {
+                return Err(BatchError::Corrupt);
+            };
+            let (mut batch, mut offsets) =
+                (batches.split_to(header.len as usize), base..base.plus(header.offsets()));
+            if !offsets.contains(&self.gap.start) {
+                return Err(BatchError::Corrupt);
+            }
+            // One replica may have a single filler where another has several batches.
+            if header.records == 0 && (base < self.gap.start || offsets.end > self.gap.end) {
+                offsets = self.gap.start..offsets.end.min(self.gap.end);
+                batch = batch::filler(offsets.start, offsets.end.0 - offsets.start.0, epoch);
+            }
+            // The log start may lie within a batch.
+            if self.walk.is_none() && self.output.is_none() {
+                (self.name.base, self.range.start, self.written) =
+                    (offsets.start, offsets.start, offsets.start);
+            }
+            if offsets.start < self.written || offsets.end > self.gap.end {
+                return Err(BatchError::Corrupt);
+            }
+            self.gap.start = offsets.end;
+            self.add(&batch, offsets);
+        }
+        Ok(())
+    }
+
+    /// Takes the result of the last disk operation.
+    ///
+    /// # Errors
+    /// Returns the operation's error, unless it is damage to the old segment. The caller must then cancel.
+    pub fn on_disk(&mut self, event: DiskEvent) -> Result<(), DiskError> {
+        match event {
+            _ if self.is_cancelled() => Ok(()),
+            DiskEvent::Read { result, .. } => self.walk.as_mut().expect("only it reads").on_read(result),
+            DiskEvent::Written { result, .. }
+            | DiskEvent::Synced { result, .. }
+            | DiskEvent::Done { result, .. } => result,
+            other => unreachable!("{other:?} answers nothing of a rewrite"),
+        }
+    }
+
+    pub fn is_cancelled(&self) -> bool {
+        self.outcome == Some(None)
+    }
+
+    pub fn cancel(&mut self) {
+        if self.is_cancelled() {
+            return;
+        }
+        self.todo.clear();
+        if self.output.take().is_some() || self.outcome.is_some() {
+            self.todo.extend([FileName::Segment(self.name), FileName::Index(self.name)].map(Todo::Remove));
+            self.todo.push_back(Todo::SyncFolder(self.name.partition));
+        }
+        self.outcome = Some(None);
+    }
+}

@@ -1,0 +1,233 @@
+//! Writes one damaged segment at a time anew, and puts it in the place of the old one. The log's owner chooses the
+//! moment, and supplies the batches that the files lack.
+//!
+//! The same work sets committed records aside before a leader has them truncated.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::index::IndexState;
+use super::scrub::time_for;
+use super::work::Work;
+use super::{RepairEvent, Stop, Storage, StorageEvent, UnderWay};
+use crate::batch::BatchError;
+use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
+use crate::log::compaction::GENERATION_MAX;
+use crate::log::disk::{ASIDE, DiskEvent, FolderName, SegmentName};
+use crate::log::repair::{Next, Rewrite, Walk};
+use crate::log::segment::SegmentMeta;
+use crate::log::{Note, Slot};
+use crate::time::Instant;
+
+#[derive(Debug)]
+pub(super) struct Rewriting {
+    pub slot: Slot,
+    pub job: Rewrite,
+    waits: Waits,
+    rests_until: Instant,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Waits {
+    No,
+    ForDisk,
+    ForBatches,
+    /// For the end of other work that changes the log's list of segments.
+    ForLog,
+}
+
+impl Storage {
+    /// Ends the appends to the segment at `base`, if it is the active one.
+    pub(super) fn close_if_last(&mut self, slot: Slot, base: Offset) {
+        if let Some(log) =
+            self.log_mut(slot).filter(|log| log.segments.last().is_some_and(|last| last.base == base))
+        {
+            (log.is_growing, log.index) = (false, IndexState::Unknown);
+        }
+    }
+
+    /// Whether a rewrite can begin as far as other rewrites are concerned.
+    pub(crate) fn may_rewrite(&self) -> bool {
+        self.rewriting.is_none()
+            && self.is_running()
+            && self.stop == Stop::No
+            && self.no_space_until.is_none()
+    }
+
+    /// Begins to repair the first hole from `from` on. Returns `false` if the log's files are busy, or there is none.
+    pub(crate) fn begin_repair(&mut self, slot: Slot, from: Offset) -> bool {
+        let hole = self
+            .damage(slot)
+            .and_then(|damage| damage.holes.iter().find(|h| h.end > from || h.start >= from));
+        let (Some(hole), Some(log), true) = (hole, self.live(slot), self.may_rewrite()) else { return false };
+        let at = hole.start.max(from);
+        let index = log.segments.partition_point(|segment| segment.end <= at);
+        let next = log.segments.get(index).copied();
+        let job = match next.filter(|segment| segment.base <= at) {
+            Some(old) => Rewrite::of_segment(Walk::new(log.name(&old), old), log.start),
+            None => {
+                let end = next.map_or(log.moved.end, |next| next.base).min(hole.end);
+                let name = SegmentName { partition: log.partition, base: at, generation: 1 };
+                Rewrite::of_gap(name, end, log.config.segment_bytes.into(), self.wall_ms())
+            }
+        };
+        let is_growing =
+            index + 1 >= log.segments.len() && matches!(log.work.as_deref(), Some(Work::Move(_)));
+        let is_busy = is_growing || !log.notes.is_empty() || !self.is_tidy(log);
+        if job.range.is_empty() {
+            // The batches behind the hole must be in a segment first.
+            self.ripen(slot);
+            return false;
+        }
+        self.close_if_last(slot, job.range.start);
+        if self.cancel_compaction_of(slot) || is_busy {
+            return false;
+        }
+        self.begin_rewrite(slot, job);
+        true
+    }
+
+    /// Begins to write `range` to a folder beside the log's, and returns that folder. `epoch` keeps apart what is set
+    /// aside at different times.
+    pub(crate) fn begin_aside(
+        &mut self,
+        slot: Slot,
+        range: Range<Offset>,
+        epoch: LeaderEpoch,
+    ) -> Option<FolderName> {
+        let PartitionId { topic, index } = self.partition(slot).filter(|_| self.may_rewrite())?;
+        let partition = PartitionId { topic, index: PartitionIndex(index.0 | ASIDE) };
+        let name = SegmentName { partition, base: range.start, generation: 1 + epoch.0 % GENERATION_MAX };
+        self.begin_rewrite(slot, Rewrite::of_gap(name, range.end, u64::MAX, self.wall_ms()));
+        Some(FolderName(partition))
+    }
+
+    fn begin_rewrite(&mut self, slot: Slot, job: Rewrite) {
+        self.rewriting = Some(Box::new(Rewriting { slot, job, waits: Waits::No, rests_until: self.now }));
+    }
+
+    /// Answers [`RepairEvent::Wanted`] with batches from the start of the range.
+    ///
+    /// # Errors
+    /// Fails if a batch is damaged or out of place. What is still missing is wanted again.
+    pub(crate) fn supply(&mut self, batches: Bytes) -> Result<(), BatchError> {
+        let Some(rewriting) = self.rewriting.as_mut().filter(|r| r.waits == Waits::ForBatches) else {
+            return Ok(());
+        };
+        rewriting.waits = Waits::No;
+        rewriting.job.supply(batches)
+    }
+
+    /// Gives the rewrite up. [`RepairEvent::Ended`] follows once its files are removed.
+    pub(crate) fn cancel_rewrite(&mut self) {
+        if let Some(rewriting) = &mut self.rewriting {
+            rewriting.job.cancel();
+            if rewriting.waits != Waits::ForDisk {
+                (rewriting.waits, rewriting.rests_until) = (Waits::No, self.now);
+            }
+        }
+    }
+
+    /// Cancels the rewrite if `note` removes offsets that it needs.
+    pub(super) fn cancel_rewrite_for(&mut self, slot: Slot, note: Note) {
+        let Some(rewriting) = self.rewriting.as_ref().filter(|r| r.slot == slot) else { return };
+        let is_affected = match note {
+            Note::Truncated { end } => end < rewriting.job.range.end,
+            Note::Started { start } => start > rewriting.job.written || start >= rewriting.job.range.end,
+            Note::Dropped => true,
+        };
+        if is_affected {
+            self.cancel_rewrite();
+        }
+    }
+
+    /// Returns the log of the rewrite under way, and how much of it is done in percent.
+    pub(crate) fn rewrite_progress(&self) -> Option<(Slot, u8)> {
+        let Rewriting { slot, job: Rewrite { range, written, .. }, .. } = self.rewriting.as_deref()?;
+        let share =
+            u128::from(written.0 - range.start.0) * 100 / u128::from(range.end.0 - range.start.0).max(1);
+        Some((*slot, u8::try_from(share).unwrap_or(100)))
+    }
+
+    pub(super) fn rewrite_due(&self) -> Option<Instant> {
+        self.rewriting.as_ref().filter(|r| r.waits == Waits::No).map(|r| r.rests_until)
+    }
+
+    pub(super) fn step_rewrite(&mut self) {
+        let (now, rate) = (self.now, self.repair_rate());
+        let may_go_on =
+            |r: &&mut Box<Rewriting>| matches!(r.waits, Waits::No | Waits::ForLog) && r.rests_until <= now;
+        let Some(rewriting) = self.rewriting.as_mut().filter(may_go_on) else { return };
+        let slot = rewriting.slot;
+        match rewriting.job.next() {
+            Next::Disk(todo) => {
+                (rewriting.waits, rewriting.rests_until) =
+                    (Waits::ForDisk, now + time_for(todo.bytes() / 2, rate));
+                self.ask(UnderWay::Rewrite, |op| todo.into_op(op));
+            }
+            Next::Wants(range) => {
+                rewriting.waits = Waits::ForBatches;
+                let log = self.live(slot);
+                let kept =
+                    log.and_then(|log| log.tail.get(log.tail.partition_point(|b| b.next <= range.start)));
+                match kept.filter(|batch| batch.base <= range.start).map(|batch| batch.bytes.clone()) {
+                    Some(batch) => self.supply(batch).unwrap_or_else(|_| self.cancel_rewrite()),
+                    None => self.events.push_back(StorageEvent::Repair(slot, RepairEvent::Wanted(range))),
+                }
+            }
+            Next::Done(new) => {
+                rewriting.waits = Waits::ForLog;
+                let work = self.log(slot).and_then(|log| log.work.as_deref());
+                if new.is_none() || !matches!(work, Some(Work::Amend(_) | Work::Seek(_))) {
+                    self.end_rewrite(new);
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_rewrite_event(&mut self, event: DiskEvent) {
+        let rewriting = self.rewriting.as_mut().expect("an operation belongs to a rewrite");
+        rewriting.waits = Waits::No;
+        if let Err(error) = rewriting.job.on_disk(event) {
+            let SegmentName { partition, .. } = rewriting.job.name;
+            tracing::error!(%partition, %error, "a segment could not be written anew; trying again later");
+            self.cancel_rewrite();
+        }
+    }
+
+    fn end_rewrite(&mut self, new: Option<SegmentMeta>) {
+        let Rewriting { slot, job, .. } = *self.rewriting.take().expect("the caller saw it");
+        if let Some(new) = new.filter(|_| Some(job.name.partition) == self.partition(slot)) {
+            self.replace_segment(slot, job.walk.map(|walk| walk.name), new);
+        }
+        let ended = RepairEvent::Ended { range: job.range, is_done: new.is_some() };
+        self.events.push_back(StorageEvent::Repair(slot, ended));
+        self.resume_held();
+        self.compact_soon(slot);
+    }
+
+    fn replace_segment(&mut self, slot: Slot, old: Option<SegmentName>, new: SegmentMeta) {
+        let log = self.logs[slot.0 as usize].as_deref_mut().expect("it is live");
+        let at = log.segments.partition_point(|segment| segment.base < new.base);
+        let before = log.segment_bytes;
+        if let Some(name) = old {
+            assert_eq!(name, log.name(&log.segments[at]), "segments do not change under a rewrite");
+            self.reader.forget(name);
+            self.checkpoints.doom(self.now, name, log.segments[at].end);
+            log.segments[at] = new;
+        } else {
+            log.is_growing &= at < log.segments.len();
+            log.segments.insert(at, new);
+            self.counts.segments += 1;
+        }
+        log.recount();
+        self.counts.segment_bytes = self.counts.segment_bytes + log.segment_bytes - before;
+        // The supplier may have compacted less.
+        log.cleaned = log.cleaned.min(new.base);
+        // The batches in memory may have the hole between them.
+        log.evict_compacted(new.end);
+        self.change_damage(slot, |damage| damage.remove(new.base..new.end));
+        self.note_expiry(slot);
+    }
+}

@@ -1,0 +1,160 @@
+//! Recovers logs from a damaged journal, or from segments with offsets missing between them.
+//!
+//! What is lost between two batches of a log becomes a hole. A log that has no batch behind the damage may have lost its
+//! end, and is marked as suspect. Lost entries may also have truncated a replicated log. Only committed records are
+//! known to have stayed, so the others are given up too, unless the log goes on in the same leader epoch.
+
+use std::ops::Range;
+
+use super::{RepairEvent, Start, Storage, StorageEvent};
+use crate::ids::{LeaderEpoch, Offset, PartitionId};
+use crate::log::checkpoint::LogState;
+use crate::log::journal::{OnDamage, RecoveryReport};
+use crate::log::storage::Owned;
+use crate::log::{Lsn, Mark, Note, Slot};
+
+/// What recovery knows of one log at the entry that it replays.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Replayed {
+    /// The last journal entry that the checkpoint's replication state reflects.
+    pub noted: Lsn,
+    committed: Offset,
+    /// The leader epoch of the last batch, if it is known.
+    epoch: Option<LeaderEpoch>,
+    /// Whether the journal has marks of the log, which only a replicated log writes.
+    is_replicated: bool,
+    /// Whether entries of the log may have been lost since its last batch.
+    is_behind_damage: bool,
+}
+
+impl Replayed {
+    pub fn of(state: &LogState) -> Self {
+        let epoch = state.epochs.iter().rfind(|(_, start)| *start < state.end).map(|&(epoch, _)| epoch);
+        let epoch = epoch.filter(|_| state.noted == state.moved);
+        Self { noted: state.noted, committed: state.high_watermark, epoch, ..Self::default() }
+    }
+
+    pub fn on_note(&mut self, note: Note) {
+        if let Note::Truncated { end } = note {
+            (self.committed, self.epoch) = (self.committed.min(end), None);
+        }
+    }
+}
+
+impl Storage {
+    pub(super) fn salvages(&self) -> bool {
+        self.config.journal.on_damage == OnDamage::Repair
+    }
+
+    fn report(&mut self, slot: Slot, event: RepairEvent) {
+        self.events.push_back(StorageEvent::Repair(slot, event));
+    }
+
+    pub(super) fn replay_mark(&mut self, partition: PartitionId, mark: Mark, lsn: Lsn) {
+        let Some(slot) = self.slot(partition) else { return };
+        let log = self.replayed(slot);
+        log.is_replicated = true;
+        // Behind damage, a mark may speak of records that are not the ones in this log.
+        if lsn > log.noted && !log.is_behind_damage {
+            if let Mark::Committed(offset) = mark {
+                log.committed = log.committed.max(offset);
+            }
+            self.report(slot, RepairEvent::Replayed(mark));
+        }
+    }
+
+    /// Notes that entries up to `upto` are lost, of one partition or of any.
+    pub(super) fn on_lost(&mut self, partition: Option<PartitionId>, upto: Lsn) {
+        self.has_lost_logs |= partition.is_none();
+        let slots: Vec<Slot> = match partition {
+            Some(partition) => self.replayed_log(partition, upto).into_iter().collect(),
+            None => {
+                self.slots().filter(|&slot| self.log(slot).is_some_and(|log| log.moved.lsn < upto)).collect()
+            }
+        };
+        for slot in slots {
+            self.replayed(slot).is_behind_damage = true;
+        }
+    }
+
+    /// Makes the log end at `base`, where the batch of `epoch` at `lsn` continues it.
+    pub(super) fn bridge(&mut self, slot: Slot, base: Offset, epoch: Option<LeaderEpoch>, lsn: Lsn) {
+        let known = self.replayed(slot);
+        let before = *known;
+        (known.epoch, known.is_behind_damage) = (epoch, false);
+        let log = self.log(slot).expect("the caller found it");
+        let is_doubtful = before.is_behind_damage && before.is_replicated && before.epoch != epoch;
+        if base < log.end || is_doubtful {
+            self.rewind(slot, before.committed.max(log.start).min(base), lsn, lsn <= before.noted);
+        }
+        let end = self.log(slot).expect("the caller found it").end;
+        if end < base {
+            self.log_mut(slot).expect("the caller found it").end = base;
+            self.note_missing(slot, end..base, lsn <= before.noted);
+        }
+    }
+
+    /// Notes offsets that recovery did not find. `is_noted` says that the checkpoint has what was derived from them.
+    pub(super) fn note_missing(&mut self, slot: Slot, hole: Range<Offset>, is_noted: bool) {
+        if !is_noted {
+            self.report(slot, RepairEvent::Underived(hole.start));
+        }
+        self.add_hole(slot, hole);
+    }
+
+    /// Lets a log that was found without a checkpoint begin at offset 0, with a hole before `first`. Other replicas know
+    /// whether those records were deleted.
+    pub(super) fn doubt_start(&mut self, slot: Slot, first: Offset) {
+        self.note_missing(slot, Offset::ZERO..first, false);
+        self.change_damage(slot, |damage| damage.is_start_unknown = true);
+    }
+
+    /// Takes back the records from `end` on, before the entry at `lsn` is replayed.
+    pub(super) fn rewind(&mut self, slot: Slot, end: Offset, lsn: Lsn, is_noted: bool) {
+        let log = self.log(slot).expect("the caller found it");
+        if log.end <= end {
+            return;
+        }
+        let before = match lsn.entry.checked_sub(1) {
+            Some(entry) => Lsn { entry, ..lsn },
+            None => Lsn { chunk: lsn.chunk - 1, entry: u32::MAX },
+        };
+        let note = Note::Truncated { end };
+        self.take_note(slot, before.max(log.last), note);
+        if self.repairs && !is_noted {
+            self.report(slot, RepairEvent::Rewound(end));
+        }
+        self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted });
+    }
+
+    /// Marks the logs that may have lost their end. Adds those that must be truncated to `cuts`. Returns whether
+    /// the journal ends earlier than the other files say.
+    pub(super) fn end_salvage(
+        &mut self,
+        logs: &[Replayed],
+        start: Start,
+        report: &RecoveryReport,
+        cuts: &mut Vec<(Slot, Offset)>,
+    ) -> bool {
+        let last = self.journal.as_ref().expect("it was just recovered").last_lsn();
+        // Only a shard with a journal is given partitions.
+        let has_had_one =
+            start == Start::Rebuilt || matches!(&self.config.owned, Owned::Listed(all) if !all.is_empty());
+        let is_gone = report.files == 0 && has_had_one && matches!(start, Start::New | Start::Rebuilt);
+        let is_end_lost = is_gone || logs.iter().any(|log| log.noted > last);
+        self.has_lost_logs |= is_end_lost;
+        for slot in self.slots().collect::<Vec<_>>() {
+            let known = logs.get(slot.0 as usize).copied().unwrap_or_default();
+            if !known.is_behind_damage && !is_end_lost {
+                continue;
+            }
+            // The checkpoint may reflect a truncation that its segments do not, and whose entry is lost.
+            let log = self.log(slot).expect("it is live");
+            if known.noted > log.last && known.committed < log.end {
+                cuts.push((slot, known.committed.max(log.start)));
+            }
+            self.suspect_tail(slot, true);
+        }
+        is_end_lost
+    }
+}

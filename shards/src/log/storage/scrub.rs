@@ -1,0 +1,301 @@
+//! The scrubber: reads segments to find damage before a reader does. It has one disk operation under way at most.
+//!
+//! A *round* reads every segment once. It is divided into slices of time, and a hash of its name and the journal's id
+//! puts each segment into one slice. The wall clock says which slice is due. So a round goes on after a restart without
+//! any stored position, and the replicas of a segment are checked at different times.
+//!
+//! Some checks do not wait for their slice: of all folders after a start, of a segment that failed a read, and of
+//! everything when an operator asks.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
+
+use super::{Stop, Storage, UnderWay};
+use crate::ids::Offset;
+use crate::log::Slot;
+use crate::log::disk::{DiskEvent, DiskOp, FileName, SegmentName};
+use crate::log::repair::{Step, Walk};
+use crate::log::segment::SegmentMeta;
+use crate::time::Instant;
+
+const SLICES_MAX: u64 = 1024;
+const SLICE_MS_MIN: u64 = 1000;
+/// The lowest rate of a round, in bytes per second.
+const RATE_MIN: u64 = 1024 * 1024;
+/// How long a round rests when the disk has no slack.
+const REST: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(super) struct Scrubber {
+    /// The length of a round, or `None` for no rounds.
+    pub every: Option<Duration>,
+    urgent: BTreeSet<(Slot, Check)>,
+    /// What is left of the last slice, and the bytes per second at which it is read.
+    routine: (VecDeque<(Slot, Check)>, u64),
+    /// The next slice, counted from the Unix epoch.
+    slice: Option<u64>,
+    job: Option<Job>,
+    is_waiting: bool,
+    rests_until: Instant,
+    pub bytes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Check {
+    /// Whether all segments are in the folder. A file that is open can still be read after it was removed.
+    Folder,
+    /// The segment with this base offset.
+    Segment(Offset),
+}
+
+#[derive(Debug)]
+struct Job {
+    slot: Slot,
+    is_urgent: bool,
+    /// The value of `Log::changes` at the start. If it changes, the files may differ on purpose.
+    changes: u32,
+    what: What,
+}
+
+#[derive(Debug)]
+enum What {
+    Folder(Vec<SegmentMeta>),
+    Segment(Box<Walk>),
+}
+
+impl Storage {
+    /// Checks all segments without delay, and writes a checkpoint, so that no unchecked file is needed any more.
+    pub fn verify(&mut self) {
+        for slot in self.slots().collect::<Vec<_>>() {
+            self.check_folder(slot);
+            let segments = &self.logs[slot.0 as usize].as_ref().expect("it is live").segments;
+            self.scrubber.urgent.extend(segments.iter().map(|segment| (slot, Check::Segment(segment.base))));
+        }
+        self.checkpoints.want();
+    }
+
+    /// Returns how many checks are to be made without delay, and how many bytes all checks have read.
+    pub(crate) fn scrub_progress(&self) -> (u64, u64) {
+        let Scrubber { urgent, job, bytes, .. } = &self.scrubber;
+        let is_running = job.as_ref().is_some_and(|job| job.is_urgent);
+        (urgent.len() as u64 + u64::from(is_running) + u64::from(self.checkpoints.is_wanted()), *bytes)
+    }
+
+    pub(super) fn check_folder(&mut self, slot: Slot) {
+        if self.repairs && self.live(slot).is_some_and(|log| !log.segments.is_empty()) {
+            self.scrubber.urgent.insert((slot, Check::Folder));
+        }
+    }
+
+    /// Has a segment checked that could not be read or synced.
+    pub(super) fn check_segment(&mut self, slot: Slot, base: Offset) {
+        let is_running = |job: &Job| match &job.what {
+            What::Segment(walk) => job.is_urgent && job.slot == slot && walk.name.base == base,
+            What::Folder(_) => false,
+        };
+        if self.repairs && !self.scrubber.job.as_ref().is_some_and(is_running) {
+            self.scrubber.urgent.insert((slot, Check::Segment(base)));
+        }
+    }
+
+    /// Notes that a segment's file is missing or too short.
+    pub(super) fn on_file_lacking(&mut self, slot: Slot, segment: &SegmentMeta) {
+        self.on_damaged(slot, segment, segment.base..segment.base);
+        self.check_segment(slot, segment.base);
+    }
+
+    /// Notes that a segment must be written anew, and that it lacks the offsets `gap`.
+    pub(super) fn on_damaged(&mut self, slot: Slot, segment: &SegmentMeta, gap: Range<Offset>) {
+        let first = self.log(slot).map_or(segment.base, |log| log.start.max(segment.base));
+        if first < segment.end {
+            self.close_if_last(slot, segment.base);
+            self.add_hole(slot, if gap.start.max(first) < gap.end { gap } else { first..first });
+        }
+    }
+
+    /// Returns the length of a slice in ms, and the number of slices in a round.
+    fn slices(&self) -> Option<(u64, u64)> {
+        let every_ms = u64::try_from(self.scrubber.every?.as_millis()).unwrap_or(u64::MAX).max(SLICE_MS_MIN);
+        let count = (every_ms / SLICE_MS_MIN).min(SLICES_MAX);
+        Some((every_ms / count, count))
+    }
+
+    pub(super) fn scrub_due(&self) -> Option<Instant> {
+        let Scrubber { urgent, routine, slice, job, is_waiting, rests_until, .. } = &self.scrubber;
+        if *is_waiting || !self.is_running() || self.stop != Stop::No {
+            return None;
+        }
+        if job.is_some() || !urgent.is_empty() || !routine.0.is_empty() {
+            return Some(*rests_until);
+        }
+        let at_ms = slice.filter(|_| self.counts.segments > 0)?.saturating_mul(self.slices()?.0);
+        Some(self.when_wall_reads(i64::try_from(at_ms).unwrap_or(i64::MAX)).max(*rests_until))
+    }
+
+    /// Queues the checks of the next slice, if it is due.
+    fn begin_slice(&mut self) {
+        let Some((slice_ms, count)) = self.slices() else { return };
+        let current = u64::try_from(self.wall_ms()).unwrap_or(0) / slice_ms;
+        // The clock may have been set, and a round may have fallen behind.
+        let slice = self.scrubber.slice.unwrap_or(current).clamp(current.saturating_sub(count), current + 1);
+        self.scrubber.slice = Some(slice + u64::from(slice <= current));
+        if slice > current {
+            return;
+        }
+        let seed = self.journal.as_ref().map_or(0, |journal| journal.journal_id());
+        let (mut checks, mut bytes) = (VecDeque::new(), 0);
+        for (slot, log) in self.slots().filter_map(|slot| Some((slot, self.log(slot)?))) {
+            let id = seed ^ (log.partition.topic.0 as u64) ^ (u64::from(log.partition.index.0) << 40);
+            let is_due =
+                |base: u64| ((id ^ base).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % count == slice % count;
+            checks.extend((is_due(u64::MAX) && !log.segments.is_empty()).then_some((slot, Check::Folder)));
+            for segment in log.segments.iter().filter(|segment| is_due(segment.base.0)) {
+                checks.push_back((slot, Check::Segment(segment.base)));
+                bytes += segment.bytes;
+            }
+        }
+        // At twice the rate that fills the slice, rests do not put the round behind.
+        self.scrubber.routine = (checks, (bytes.saturating_mul(2000) / slice_ms).max(RATE_MIN));
+    }
+
+    pub(super) fn step_scrub(&mut self) {
+        let scrubber = &mut self.scrubber;
+        if scrubber.is_waiting || !self.repairs || self.stop != Stop::No {
+            return;
+        }
+        if !scrubber.urgent.is_empty()
+            && let Some(job) = scrubber.job.take_if(|job| !job.is_urgent)
+        {
+            if let What::Segment(walk) = job.what {
+                scrubber.routine.0.push_front((job.slot, Check::Segment(walk.name.base)));
+            }
+            scrubber.rests_until = self.now;
+        }
+        if scrubber.rests_until > self.now {
+            return;
+        }
+        if scrubber.job.is_none() && scrubber.urgent.is_empty() && scrubber.routine.0.is_empty() {
+            self.begin_slice();
+        }
+        while self.scrubber.job.is_none() {
+            let (next, is_urgent) = match self.scrubber.urgent.pop_first() {
+                None => (self.scrubber.routine.0.pop_front(), false),
+                urgent => (urgent, true),
+            };
+            let Some((slot, check)) = next else { return };
+            self.begin_check(slot, check, is_urgent);
+        }
+        self.go_on_checking();
+    }
+
+    fn begin_check(&mut self, slot: Slot, check: Check, is_urgent: bool) {
+        let Some(log) = self.live(slot) else { return };
+        let changes = log.changes;
+        let what = match check {
+            Check::Folder => What::Folder(log.segments.clone()),
+            Check::Segment(base) => {
+                let Ok(at) = log.segments.binary_search_by_key(&base, |segment| segment.base) else { return };
+                let (name, segment) = (log.name(&log.segments[at]), log.segments[at]);
+                self.views.forget(name);
+                What::Segment(Box::new(Walk::new(name, segment)))
+            }
+        };
+        self.scrubber.job = Some(Job { slot, is_urgent, changes, what });
+    }
+
+    /// Whether the files of the log are as they were when `job` began, or else grown. If not, the check begins again.
+    fn still_holds(&mut self, job: &Job) -> bool {
+        let Some(log) = self.live(job.slot) else { return false };
+        let (check, is_there) = match &job.what {
+            What::Folder(_) => (Check::Folder, true),
+            What::Segment(walk) => (Check::Segment(walk.name.base), self.has_segment(job.slot, walk.name)),
+        };
+        if is_there && log.changes == job.changes && log.notes.is_empty() {
+            return true;
+        }
+        if job.is_urgent {
+            self.scrubber.urgent.insert((job.slot, check));
+        } else {
+            self.scrubber.routine.0.push_back((job.slot, check));
+        }
+        self.scrubber.rests_until = self.now + REST;
+        false
+    }
+
+    fn has_segment(&self, slot: Slot, name: SegmentName) -> bool {
+        self.live(slot).is_some_and(|log| {
+            let at = log.segments.binary_search_by_key(&name.base, |segment| segment.base);
+            at.is_ok_and(|at| log.segments[at].generation == name.generation)
+        })
+    }
+
+    fn go_on_checking(&mut self) {
+        let Some(mut job) = self.scrubber.job.take() else { return };
+        let Some(partition) = self.partition(job.slot) else { return };
+        if !job.is_urgent && !self.has_slack() {
+            (self.scrubber.job, self.scrubber.rests_until) = (Some(job), self.now + REST);
+            return;
+        }
+        loop {
+            let What::Segment(walk) = &mut job.what else {
+                break self.ask(UnderWay::Scrub, |op| DiskOp::ListFolder { op, partition });
+            };
+            let (segment, file) = (walk.segment, FileName::Segment(walk.name));
+            match walk.step() {
+                Step::Batch(..) => {}
+                Step::End => return,
+                Step::Gap(_) if !self.still_holds(&job) => return,
+                Step::Gap(gap) => self.on_damaged(job.slot, &segment, gap),
+                Step::Read { position, len } => {
+                    let rate = if job.is_urgent { self.repair_rate() } else { self.scrubber.routine.1 };
+                    self.scrubber.rests_until = self.now + time_for(len.into(), rate.min(self.repair_rate()));
+                    self.scrubber.bytes += u64::from(len);
+                    break self.ask(UnderWay::Scrub, |op| DiskOp::Read { op, file, position, len });
+                }
+            }
+        }
+        (self.scrubber.job, self.scrubber.is_waiting) = (Some(job), true);
+    }
+
+    pub(super) fn on_scrub_event(&mut self, event: DiskEvent) {
+        self.scrubber.is_waiting = false;
+        let mut job = self.scrubber.job.take().expect("an operation belongs to a check");
+        let result = match (event, &mut job.what) {
+            (DiskEvent::Read { result, .. }, What::Segment(walk)) => {
+                walk.on_read(result).map(|()| self.scrubber.job = Some(job))
+            }
+            (DiskEvent::FolderListed { result, .. }, What::Folder(_)) => {
+                result.map(|files| self.on_folder_checked(&job, files))
+            }
+            (event, _) => unreachable!("{event:?} answers nothing of a check"),
+        };
+        if let Err(error) = result {
+            tracing::warn!(shard = %self.config.journal.shard, %error, "the scrubber skips a file that it cannot open");
+        }
+    }
+
+    fn on_folder_checked(&mut self, job: &Job, mut files: Vec<(FileName, u64)>) {
+        let (What::Folder(segments), Some(partition)) = (&job.what, self.partition(job.slot)) else { return };
+        files.sort_unstable();
+        for segment in segments {
+            let name = SegmentName { partition, base: segment.base, generation: segment.generation };
+            let at = files.binary_search_by_key(&FileName::Segment(name), |&(file, _)| file);
+            if !at.is_ok_and(|at| files[at].1 >= segment.bytes) && self.has_segment(job.slot, name) {
+                if !self.still_holds(job) {
+                    return;
+                }
+                self.on_file_lacking(job.slot, segment);
+            }
+        }
+    }
+
+    /// Returns the bytes per second of checks that do not wait, and of rewrites.
+    pub(super) fn repair_rate(&self) -> u64 {
+        self.config.compaction_bytes_per_second.saturating_mul(4).max(64 * RATE_MIN)
+    }
+}
+
+pub(super) fn time_for(bytes: u64, bytes_per_second: u64) -> Duration {
+    Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / bytes_per_second)
+}

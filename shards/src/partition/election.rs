@@ -1,0 +1,181 @@
+//! Decides whether an elected replica that is unproven may lead, from what the other replicas say of their logs (rules
+//! R33 to R35). This module is pure.
+//!
+//! The controller elects by the ISR and the ELR, which say who had all committed records. They cannot say who still has
+//! them, and neither can a replica itself: a journal that lost its end looks like one whose last write was torn. One
+//! damaged node is outvoted as soon as two of them have answered.
+
+use crate::ids::NodeId;
+use crate::stream::Standing;
+
+/// One replica of the partition, as the elected one sees it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Voter {
+    pub node: NodeId,
+    /// Whether it is in the ISR or the ELR.
+    pub is_eligible: bool,
+    /// Whether its node is neither fenced nor stopping.
+    pub is_running: bool,
+    pub may_lead: bool,
+    /// What it has said in this leader epoch. It takes no records of earlier leaders any more.
+    pub standing: Option<Standing>,
+}
+
+/// How long the elected replica has waited for answers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Patience {
+    Waiting,
+    /// Long enough to go on with one eligible replica that knows of no damage.
+    Overdue,
+    /// An operator has said to go on with what there is.
+    Ended,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Verdict {
+    /// More answers are needed.
+    Wait,
+    /// This replica has the best log.
+    Best(NodeId),
+    /// No further answer can help, and committed records may be lost.
+    Stuck,
+}
+
+/// Whether `log` is known to lack records that `other` has seen committed.
+pub(crate) fn lacks_committed(log: &Standing, other: &Standing) -> bool {
+    // With records of a later epoch, it has taken another way after a loss that was accepted.
+    log.log_end < other.log_start
+        || (log.log_end < other.high_watermark && log.last_epoch <= other.last_epoch)
+}
+
+/// `voters` begins with the elected replica.
+pub(crate) fn decide(voters: &[Voter], patience: Patience) -> Verdict {
+    let answers = || voters.iter().filter_map(|voter| Some((voter, voter.standing?)));
+    let eligible = || answers().filter(|(voter, _)| voter.is_eligible);
+    let has_all = answers().count() == voters.len();
+    let has_two = match voters.iter().filter(|voter| voter.is_eligible).count() {
+        // Without an ELR, any replica may have been in the ISR until the nodes went down one after the other.
+        ..2 => {
+            answers().count() >= 2 && voters.iter().all(|voter| voter.standing.is_some() || !voter.is_running)
+        }
+        _ => eligible().count() >= 2,
+    };
+    let is_enough = patience == Patience::Ended
+        || eligible().any(|(_, log)| log.is_proven)
+        || (eligible().any(|(_, log)| !log.is_suspect) && (has_two || patience == Patience::Overdue))
+        || (has_all && answers().any(|(_, log)| !log.is_suspect));
+    if !is_enough {
+        return if has_all { Verdict::Stuck } else { Verdict::Wait };
+    }
+    let lacks = |log: &Standing| answers().any(|(_, other)| lacks_committed(log, &other));
+    let rank = |log: &Standing| (!lacks(log), log.joined, log.log_end, !log.is_blind);
+    // Of equal logs, the first stays.
+    let leaders = answers().filter(|(voter, _)| voter.may_lead).rev();
+    let Some((best, log)) = leaders.max_by_key(|(_, log)| rank(log)) else { return Verdict::Stuck };
+    let is_outranked = answers().any(|(_, other)| (other.joined, other.log_end) > (log.joined, log.log_end));
+    match best.is_running {
+        _ if patience != Patience::Ended && (lacks(&log) || (log.is_suspect && is_outranked)) => {
+            Verdict::Stuck
+        }
+        true => Verdict::Best(best.node),
+        false => Verdict::Wait,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{LeaderEpoch, Offset};
+
+    fn log(joined: u32, log_end: u64) -> Standing {
+        let epoch = Some(LeaderEpoch(joined));
+        Standing { joined: epoch, last_epoch: epoch, log_end: Offset(log_end), ..Standing::default() }
+    }
+
+    fn suspect(log: Standing) -> Option<Standing> {
+        Some(Standing { is_suspect: true, ..log })
+    }
+
+    /// Nodes 1 and 2 are eligible, and node 1 is elected.
+    fn voters(logs: [Option<Standing>; 3]) -> Vec<Voter> {
+        let voter = |(node, standing): (u32, Option<Standing>)| Voter {
+            node: NodeId(node),
+            is_eligible: node < 3,
+            is_running: standing.is_some(),
+            may_lead: true,
+            standing,
+        };
+        (1..).zip(logs).map(voter).collect()
+    }
+
+    fn verdict(logs: [Option<Standing>; 3], patience: Patience) -> Verdict {
+        decide(&voters(logs), patience)
+    }
+
+    fn best(node: u32) -> Verdict {
+        Verdict::Best(NodeId(node))
+    }
+
+    #[test]
+    fn two_eligible_replicas_must_answer_and_the_longest_log_wins() {
+        let (short, long) = (Some(log(1, 500)), Some(log(1, 1000)));
+        assert_eq!(verdict([short, None, None], Patience::Waiting), Verdict::Wait);
+        assert_eq!(verdict([short, None, Some(log(1, 700))], Patience::Waiting), Verdict::Wait);
+        assert_eq!(verdict([short, long, None], Patience::Waiting), best(2));
+        assert_eq!(verdict([long, long, long], Patience::Waiting), best(1));
+        assert_eq!(verdict([short, short, long], Patience::Waiting), best(3));
+    }
+
+    #[test]
+    fn the_joined_epoch_outranks_the_epoch_of_the_last_record() {
+        let joined = Standing { joined: Some(LeaderEpoch(3)), ..log(1, 10) };
+        assert_eq!(verdict([Some(log(2, 12)), Some(joined), None], Patience::Waiting), best(2));
+    }
+
+    #[test]
+    fn a_proven_eligible_replica_ends_the_wait() {
+        let proven = Some(Standing { is_proven: true, ..log(1, 9) });
+        assert_eq!(verdict([proven, None, None], Patience::Waiting), best(1));
+        assert_eq!(verdict([Some(log(1, 9)), None, proven], Patience::Waiting), Verdict::Wait);
+    }
+
+    #[test]
+    fn after_the_wait_only_a_replica_that_knows_of_no_damage_goes_on_alone() {
+        assert_eq!(verdict([Some(log(1, 9)), None, None], Patience::Overdue), best(1));
+        assert_eq!(verdict([suspect(log(1, 9)), None, Some(log(1, 5))], Patience::Overdue), Verdict::Wait);
+        assert_eq!(verdict([suspect(log(1, 9)), None, None], Patience::Ended), best(1));
+    }
+
+    #[test]
+    fn if_all_know_of_damage_an_operator_must_accept_the_loss() {
+        let all = [suspect(log(1, 5)), suspect(log(1, 9)), suspect(log(1, 7))];
+        assert_eq!(verdict(all, Patience::Overdue), Verdict::Stuck);
+        assert_eq!(verdict(all, Patience::Ended), best(2));
+    }
+
+    #[test]
+    fn without_an_elr_all_running_replicas_are_heard() {
+        let mut all = voters([Some(log(1, 5)), Some(log(1, 7)), None]);
+        (all[1].is_eligible, all[2].is_running) = (false, true);
+        assert_eq!(decide(&all, Patience::Waiting), Verdict::Wait);
+        all[2].is_running = false;
+        assert_eq!(decide(&all, Patience::Waiting), best(2));
+    }
+
+    #[test]
+    fn a_log_that_ends_below_what_another_saw_committed_loses_unless_it_has_gone_on() {
+        let committed = Some(Standing { high_watermark: Offset(1000), ..log(1, 1000) });
+        let idle = Standing { joined: Some(LeaderEpoch(4)), ..log(1, 500) };
+        assert_eq!(verdict([Some(idle), committed, None], Patience::Waiting), best(2));
+        assert_eq!(verdict([Some(log(4, 600)), committed, None], Patience::Waiting), best(1));
+    }
+
+    #[test]
+    fn a_better_log_that_cannot_lead_blocks_only_a_known_loss() {
+        let mut all = voters([Some(log(1, 5)), Some(log(1, 7)), None]);
+        all[1].may_lead = false;
+        assert_eq!(decide(&all, Patience::Waiting), best(1));
+        all[0].standing = suspect(log(1, 5));
+        assert_eq!(decide(&all, Patience::Waiting), Verdict::Stuck);
+    }
+}

@@ -1,0 +1,134 @@
+//! What a replica knows about how complete it is: its position in a comparison of logs, the part of its log that its
+//! producers and transactions do not reflect yet, and the tombstones that may be gone. This module is pure.
+
+use super::leader::Join;
+use super::producers::Producers;
+use super::{Partition, Role};
+use crate::batch::BatchHeader;
+use crate::ids::{LeaderEpoch, NodeId, Offset, PartitionEpoch};
+use crate::stream::Standing;
+use crate::time::Instant;
+use crate::transaction::ledger::Entry;
+
+/// How far compaction may remove tombstones and markers (rule R39).
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Removal {
+    /// All replicas have compacted this far.
+    pub removable: Offset,
+    /// This log may lack tombstones and markers below this offset.
+    pub removed: Offset,
+}
+
+impl Removal {
+    pub(super) fn cut(&mut self, end: Offset) {
+        (self.removable, self.removed) = (self.removable.min(end), self.removed.min(end));
+    }
+}
+
+impl Partition {
+    pub(crate) fn node(&self) -> NodeId {
+        self.node
+    }
+
+    pub(crate) fn partition_epoch(&self) -> PartitionEpoch {
+        self.partition_epoch
+    }
+
+    pub(super) fn joined_epoch(&self) -> Option<LeaderEpoch> {
+        self.joined.map(|(epoch, _)| epoch).max(self.position().1)
+    }
+
+    /// Records that the log has reached the start of `epoch`.
+    pub(crate) fn join(&mut self, epoch: LeaderEpoch) {
+        self.joined = self.joined.max(Some((epoch, self.ends.log)));
+    }
+
+    /// Keeps a new leader's high watermark where it is until the journal write `sequence` is durable.
+    pub(crate) fn join_as_leader(&mut self, sequence: u64) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        leader.join = Join::Flushing(sequence);
+        let epoch = leader.epoch;
+        self.join(epoch);
+    }
+
+    /// Notes that the journal is durable up to the write `sequence`.
+    pub(crate) fn on_join_flushed(&mut self, sequence: u64) {
+        if let Role::Leader(leader) = &mut self.role
+            && matches!(leader.join, Join::Flushing(needed) if needed <= sequence)
+        {
+            leader.join = Join::Durable;
+            self.advance_high_watermark();
+        }
+    }
+
+    /// Returns the offset at which this leader's epoch begins.
+    pub(crate) fn epoch_start(&self) -> Option<Offset> {
+        self.leader().ok().map(|leader| leader.epoch_start)
+    }
+
+    /// Replays a high watermark from the journal.
+    pub(crate) fn replay_committed(&mut self, high_watermark: Offset) {
+        self.high_watermark = self.high_watermark.max(high_watermark);
+    }
+
+    /// Describes the log, as far as the replica knows it without its storage.
+    pub(crate) fn standing(&self) -> Standing {
+        Standing {
+            joined: self.joined_epoch(),
+            last_epoch: self.position().1,
+            log_start: self.log_start,
+            log_end: self.ends.log,
+            high_watermark: self.high_watermark,
+            is_proven: self.is_proven,
+            is_blind: self.derived_end.is_some(),
+            ..Standing::default()
+        }
+    }
+
+    /// Returns the offset below which compaction may remove tombstones and markers.
+    pub(crate) fn removable_below(&self) -> Offset {
+        match (self.compares, self.is_fully_replicated) {
+            (true, _) => self.removal.removable,
+            (false, true) => Offset(u64::MAX),
+            (false, false) => Offset::ZERO,
+        }
+    }
+
+    /// Returns the offset from which producers and transactions do not reflect the log, if there is one.
+    pub(crate) fn derived_end(&self) -> Option<Offset> {
+        self.derived_end
+    }
+
+    /// Stops deriving producers and transactions at `from`, where the log has a hole.
+    pub(crate) fn stop_deriving(&mut self, from: Offset) {
+        if self.derived_end.is_none_or(|end| from < end) {
+            self.derived_end = Some(from);
+            self.producers.cut(from);
+            self.ledger.iter_mut().for_each(|ledger| ledger.cut(from));
+        }
+    }
+
+    /// Derives the state from the next batch behind a hole that was repaired.
+    pub(crate) fn derive(&mut self, now: Instant, header: &BatchHeader, base: Offset, batch: &[u8]) {
+        self.derived_end = None;
+        if let Some(epoch) = LeaderEpoch::from_wire(header.leader_epoch) {
+            self.epochs.correct(epoch, base.max(self.log_start));
+        }
+        self.record_producer(now, header, base, self.settled());
+        if let Some(entry) = Entry::of(header, base, batch) {
+            self.record_transactional(entry, Offset::ZERO);
+        }
+        self.derived_end = Some(base.plus(header.offsets())).filter(|&end| end < self.ends.log);
+    }
+
+    /// Forgets what was derived from the log if its start advances to `start` over batches that were never seen. They may
+    /// hold later sequence numbers and markers (rule R38).
+    pub(super) fn skip_derived(&mut self, start: Offset) {
+        if start <= self.derived_end.unwrap_or(self.ends.log) {
+            return;
+        }
+        self.producers = Producers::default();
+        self.ledger.iter_mut().for_each(|ledger| ledger.clear(start));
+        self.derived_end = self.derived_end.and(Some(start)).filter(|&end| end < self.ends.log);
+    }
+}

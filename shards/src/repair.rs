@@ -1,0 +1,156 @@
+//! What a shard and the control core tell each other about damage, repair and the comparison of logs. This module has
+//! only data types.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::ids::{LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId, RegistrationEpoch};
+
+/// The longest list of damaged replicas that a shard reports.
+pub const DAMAGED_LISTED_MAX: usize = 256;
+
+/// A message from the control core to a shard.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Directive {
+    /// Lists all nodes whenever one changes. A shard that never gets this compares no logs and repairs nothing from
+    /// other nodes.
+    Peers(Arc<[Peer]>),
+    /// Precedes the assignments in which this node leads a partition as the only member of its ISR.
+    Elected(Vec<Elected>),
+    /// Checks all segments now, and replaces the checkpoint.
+    Verify,
+    /// Gives up the records of a partition that no running replica has. Only its elected leader acts on this.
+    AcceptLoss(PartitionId),
+}
+
+/// What a node can do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Peer {
+    /// The node.
+    pub node: NodeId,
+    /// Whether its release takes part in comparisons and repairs.
+    pub repairs: bool,
+    /// Whether its roles allow it to lead.
+    pub may_lead: bool,
+}
+
+impl Peer {
+    /// Describes a node that takes part in repairs and may lead.
+    pub fn new(node: NodeId) -> Self {
+        Self { node, repairs: true, may_lead: true }
+    }
+}
+
+/// The terms on which an elected replica compares its log with the others.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Elected {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The eligible leader replicas, which have all committed records unless their disks lost some.
+    pub elr: Vec<NodeId>,
+    /// How long to wait for replicas that do not answer.
+    pub wait: Duration,
+}
+
+impl Elected {
+    /// Creates the terms from its fields.
+    pub fn new(partition: PartitionId, elr: Vec<NodeId>, wait: Duration) -> Self {
+        Self { partition, elr, wait }
+    }
+}
+
+/// An elected leader's request to pass the lead to a replica with a better log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct Handover {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The leader epoch of the replica that asks.
+    pub leader_epoch: LeaderEpoch,
+    /// The partition epoch on which the request is based. It is refused if the partition has a newer one.
+    pub partition_epoch: PartitionEpoch,
+    /// The successor, and the registration under which it described its log.
+    pub to: (NodeId, RegistrationEpoch),
+}
+
+impl Handover {
+    /// Creates a request. `epochs` are the partition's.
+    pub fn new(
+        partition: PartitionId,
+        epochs: (LeaderEpoch, PartitionEpoch),
+        to: (NodeId, RegistrationEpoch),
+    ) -> Self {
+        Self { partition, leader_epoch: epochs.0, partition_epoch: epochs.1, to }
+    }
+}
+
+/// The damage that a shard knows of, and its counters of checks and repairs.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct RepairStats {
+    /// Number of replicas that are damaged now.
+    pub damaged_replicas: u64,
+    /// Number of those that no other replica can repair.
+    pub unrepairable_replicas: u64,
+    /// Number of elected replicas that do not lead yet, because they compare their log with the others.
+    pub comparing: u64,
+    /// The first [`DAMAGED_LISTED_MAX`] replicas that are damaged or that compare their log.
+    pub replicas: Vec<DamagedReplica>,
+    /// Segments that were written anew.
+    pub repairs: u64,
+    /// Bytes that were received from other replicas for repairs.
+    pub fetched_bytes: u64,
+    /// Offsets that were given up on an operator's word.
+    pub lost_offsets: u64,
+    /// Committed offsets that were written to a file before a leader had them truncated.
+    pub set_aside_offsets: u64,
+    /// Bytes of segments that the scrubber has read.
+    pub scrubbed_bytes: u64,
+    /// Segments and folders that are to be checked without delay: after [`Directive::Verify`], a start or a failed
+    /// read. 0 once those checks have ended.
+    pub checks_left: u64,
+}
+
+/// A replica that is damaged, or that is elected and does not lead yet.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct DamagedReplica {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The first ranges of offsets that cannot be read. An empty range is damage to a file that costs no record.
+    pub holes: Vec<Range<Offset>>,
+    /// The offset from which records may have been lost with a part of the journal.
+    pub lost_from: Option<Offset>,
+    /// What the replica does about it.
+    pub state: RepairState,
+    /// The replicas whose answer it waits for.
+    pub waits_for: Vec<NodeId>,
+}
+
+/// How far the repair of a replica is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub enum RepairState {
+    /// It waits for its turn, or for another replica.
+    #[default]
+    Waiting,
+    /// It is elected, and compares its log with the others before it leads. This alone is no damage.
+    Comparing,
+    /// It writes a segment anew.
+    Rewriting {
+        /// The share of the segment's offsets that is written.
+        percent: u8,
+    },
+    /// It reads the repaired log, to learn of its producers and transactions.
+    Rereading,
+    /// No replica has what it lacks. [`Directive::AcceptLoss`] gives that up.
+    Unrepairable,
+}

@@ -1,0 +1,321 @@
+//! An elected replica that is unproven is a *candidate*: it serves nothing until it has compared its log with the
+//! others (`partition/election.rs`), and passes the lead on if one is better.
+//!
+//! The comparison needs no round trip of its own. The other replicas subscribe to their new leader as always, and
+//! describe their logs with that. The candidate keeps the subscriptions waiting until it has decided.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::bursts::Kind;
+use super::{Replication, Timer};
+use crate::ids::{ConnId, Map, NodeId, Offset, PartitionId, RegistrationEpoch};
+use crate::log::Slot;
+use crate::mail::Assignment;
+use crate::partition::election::{self, Patience, Verdict, Voter};
+use crate::repair::{Elected, Handover};
+use crate::shard::replicas::Replicas;
+use crate::stream::{Handle, Refusal, Standing, Subscribe};
+use crate::time::Instant;
+
+/// The time after which a request to pass the lead on is repeated.
+const ASK_AGAIN: Duration = Duration::from_millis(500);
+/// How long a leader with a hole tries to repair it before it passes the lead to a whole replica. Most repairs are over
+/// sooner, and clients then need no new leader.
+pub(super) const RESIGN_AFTER: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(super) struct Candidacies {
+    /// The terms for the assignments that are about to arrive.
+    pub elected: Map<PartitionId, Elected>,
+    /// The assignments that name this node as leader, of candidates and of leaders that compare.
+    leads: Map<Slot, Assignment>,
+    pub all: BTreeMap<Slot, Candidate>,
+}
+
+#[derive(Debug)]
+pub(super) struct Candidate {
+    elr: Vec<NodeId>,
+    pub answers: Vec<Answer>,
+    overdue_at: Instant,
+    accepts_loss: bool,
+    /// Whether its log is the best, so that it leads once it is repaired.
+    pub is_best: bool,
+    /// The request to pass the lead on. It may be granted as long as the partition epoch lasts, so until then the
+    /// candidate does not lead.
+    handover: Option<Handover>,
+}
+
+/// A subscription that waits for the candidate's decision.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Answer {
+    pub node: NodeId,
+    registration: RegistrationEpoch,
+    pub conn: ConnId,
+    pub asked: Subscribe,
+    pub standing: Option<Standing>,
+}
+
+impl Answer {
+    /// Returns the replica's position. An older release names only its last record.
+    fn position(&self) -> Standing {
+        let Subscribe { offset: log_end, last_epoch, .. } = self.asked;
+        self.standing.unwrap_or(Standing { joined: last_epoch, last_epoch, log_end, ..Standing::default() })
+    }
+}
+
+impl Candidate {
+    fn new(elr: Vec<NodeId>, overdue_at: Instant) -> Self {
+        Self { elr, answers: Vec::new(), overdue_at, accepts_loss: false, is_best: false, handover: None }
+    }
+}
+
+impl Candidacies {
+    pub fn unsubscribe(&mut self, conn: ConnId, handle: Handle) {
+        for candidate in self.all.values_mut() {
+            candidate.answers.retain(|answer| (answer.conn, answer.asked.handle) != (conn, handle));
+        }
+    }
+
+    /// Returns the other replicas of a partition that this node is elected to lead.
+    pub fn others(&self, slot: Slot) -> impl Iterator<Item = NodeId> {
+        self.leads
+            .get(&slot)
+            .into_iter()
+            .flat_map(|a| a.replicas.iter().copied().filter(|node| Some(*node) != a.leader))
+    }
+}
+
+impl Replication {
+    /// Returns whether `assignment` makes the replica a candidate, or leaves it one.
+    pub(super) fn stands(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) -> bool {
+        let partition = &replicas.partitions[slot];
+        let (node, leads) = (partition.node(), partition.leads() == Some(assignment.leader_epoch));
+        let is_elected = assignment.leader == Some(node);
+        // A node that starts leaves every ISR. It returns by catching up, or alone by being elected.
+        if assignment.isr.contains(&node)
+            && (!is_elected || assignment.isr.len() > 1 || assignment.leader_epoch.0 == 0)
+        {
+            prove(replicas, slot);
+        }
+        let before = self.candidacies.leads.get(&slot).map(|before| before.leader_epoch);
+        if !is_elected || before != Some(assignment.leader_epoch) {
+            self.withdraw(replicas, slot);
+        }
+        if !is_elected || self.peers.is_empty() {
+            return false;
+        }
+        let own = replicas.standing(slot);
+        // A lead is passed on by a command that all nodes must know.
+        let can_compare = replicas.partitions[slot].compares && self.peers.values().all(|peer| peer.repairs);
+        let begins = !leads && (own.is_blind || own.is_suspect || (can_compare && !own.is_proven));
+        if begins && !self.candidacies.all.contains_key(&slot) {
+            let elected = self.candidacies.elected.remove(&assignment.partition);
+            let (elr, wait) =
+                elected.map_or((Vec::new(), Duration::ZERO), |elected| (elected.elr, elected.wait));
+            self.candidacies.all.insert(slot, Candidate::new(elr, self.now + wait));
+        }
+        let candidate = self.candidacies.all.get_mut(&slot);
+        let stands = candidate.is_some();
+        match candidate {
+            Some(candidate) => {
+                candidate.handover.take_if(|handover| handover.partition_epoch < assignment.partition_epoch);
+            }
+            None => prove(replicas, slot),
+        }
+        if stands || assignment.replicas.len() > 1 {
+            self.candidacies.leads.insert(slot, assignment.clone());
+        } else {
+            self.candidacies.leads.remove(&slot);
+        }
+        stands
+    }
+
+    /// Forgets that the replica was elected.
+    pub(super) fn withdraw(&mut self, replicas: &mut Replicas, slot: Slot) {
+        self.candidacies.leads.remove(&slot);
+        replicas.unrepairable.remove(&slot);
+        self.timers.cancel(Timer::Candidate(slot));
+        for answer in self.candidacies.all.remove(&slot).into_iter().flat_map(|candidate| candidate.answers) {
+            self.refuse(answer.conn, answer.asked.handle, Refusal::NotLeader);
+        }
+    }
+
+    /// Takes a subscription as the answer to a candidate. Returns `false` if it is for a leader to handle.
+    pub(super) fn takes_answer(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        conn: ConnId,
+        asked: &Subscribe,
+        standing: Option<Standing>,
+    ) -> bool {
+        let (Some(assignment), Some(stream)) = (self.candidacies.leads.get(&slot), self.streams.get(&conn))
+        else {
+            return false;
+        };
+        let answer = Answer { node: stream.node, registration: stream.epoch, conn, asked: *asked, standing };
+        if asked.leader_epoch != assignment.leader_epoch
+            || !self.candidacies.others(slot).any(|node| node == answer.node)
+        {
+            return false;
+        }
+        if !self.candidacies.all.contains_key(&slot) {
+            // Rather than have committed records truncated, a leader that has added none steps back (rule R37).
+            let is_better = standing.is_some_and(|other| {
+                other.log_start < other.log_end && election::lacks_committed(&replicas.standing(slot), &other)
+            });
+            let has_added =
+                replicas.partitions[slot].epoch_start() < Some(replicas.partitions[slot].log_end());
+            if !is_better || has_added || !self.may_succeed(answer.node) {
+                return false;
+            }
+            let offline = Assignment { leader: None, ..assignment.clone() };
+            self.take_role(replicas, slot, &offline);
+            self.candidacies.all.insert(slot, Candidate::new(Vec::new(), self.now));
+        }
+        let answers = &mut self.candidacies.all.get_mut(&slot).expect("it stands").answers;
+        answers.retain(|earlier| earlier.node != answer.node);
+        answers.push(answer);
+        self.decide(replicas, slot);
+        true
+    }
+
+    fn may_succeed(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.may_lead)
+            && self.peers.values().all(|peer| peer.repairs)
+    }
+
+    pub(super) fn decide_all(&mut self, replicas: &mut Replicas) {
+        for slot in self.candidacies.all.keys().copied().collect::<Vec<_>>() {
+            self.decide(replicas, slot);
+        }
+    }
+
+    /// Lets a candidate go on with the replicas that have answered.
+    pub(super) fn end_patience(&mut self, replicas: &mut Replicas, slot: Slot) {
+        if let Some(candidate) = self.candidacies.all.get_mut(&slot) {
+            candidate.accepts_loss = true;
+            self.decide(replicas, slot);
+        }
+    }
+
+    fn voters(&self, replicas: &Replicas, slot: Slot) -> Vec<Voter> {
+        let (assignment, candidate) = (&self.candidacies.leads[&slot], &self.candidacies.all[&slot]);
+        let node = replicas.partitions[slot].node();
+        let standing = Some(replicas.standing(slot));
+        let own = Voter { node, is_eligible: true, is_running: true, may_lead: true, standing };
+        let others = self.candidacies.others(slot).map(|node| Voter {
+            node,
+            is_eligible: assignment.isr.contains(&node) || candidate.elr.contains(&node),
+            is_running: self.nodes.get(&node).is_some_and(|status| status.eligible),
+            may_lead: self.may_succeed(node),
+            standing: candidate.answers.iter().find(|answer| answer.node == node).map(Answer::position),
+        });
+        std::iter::once(own).chain(others).collect()
+    }
+
+    /// Lets a candidate lead or pass the lead on, if it has heard enough.
+    pub(super) fn decide(&mut self, replicas: &mut Replicas, slot: Slot) {
+        let Some(candidate) = self.candidacies.all.get_mut(&slot).filter(|_| !replicas.is_stopping) else {
+            return;
+        };
+        // A node whose stream has ended may have restarted with another log.
+        candidate
+            .answers
+            .retain(|answer| self.streams.get(&answer.conn).is_some_and(|stream| !stream.closing));
+        if let Some(handover) = candidate.handover {
+            return self.hand_over(slot, handover);
+        }
+        let patience = match candidate.accepts_loss {
+            true => Patience::Ended,
+            false if self.now >= candidate.overdue_at => Patience::Overdue,
+            false => Patience::Waiting,
+        };
+        if patience == Patience::Waiting {
+            self.timers.set(Timer::Candidate(slot), candidate.overdue_at);
+        }
+        let voters = self.voters(replicas, slot);
+        let verdict = election::decide(&voters, patience);
+        let candidate = self.candidacies.all.get_mut(&slot).expect("it was just found");
+        candidate.is_best = verdict == Verdict::Best(voters[0].node);
+        match verdict {
+            Verdict::Wait => {}
+            Verdict::Stuck => self.on_unrepairable(replicas, slot),
+            Verdict::Best(_) if candidate.is_best => self.win(replicas, slot, &voters),
+            Verdict::Best(node) => {
+                let answer =
+                    *candidate.answers.iter().find(|answer| answer.node == node).expect("it has answered");
+                let Assignment { partition, leader_epoch, partition_epoch, .. } =
+                    self.candidacies.leads[&slot];
+                let handover =
+                    Handover::new(partition, (leader_epoch, partition_epoch), (node, answer.registration));
+                candidate.handover = Some(handover);
+                let (name, end) = (replicas.named(partition), replicas.partitions[slot].log_end());
+                self.log_event(Kind::Compared, format_args!(
+                    "{name}: passing the lead to node {node}, whose log ends at {} and is better than this one, which \
+                     ends at {end}", answer.asked.offset
+                ));
+                self.hand_over(slot, handover);
+            }
+        }
+    }
+
+    fn hand_over(&mut self, slot: Slot, handover: Handover) {
+        self.handovers.push(handover);
+        self.timers.set(Timer::Candidate(slot), self.now + ASK_AGAIN);
+    }
+
+    fn win(&mut self, replicas: &mut Replicas, slot: Slot, voters: &[Voter]) {
+        // This log may have lost a deletion that was acknowledged.
+        let deleted =
+            voters.iter().filter_map(|voter| Some(voter.standing?.log_start)).fold(Offset::ZERO, Offset::max);
+        let partition = &replicas.partitions[slot];
+        let start = deleted.min(partition.log_end());
+        if start > partition.log_start() && !replicas.delete_like_others(slot, start) {
+            tracing::warn!(partition = %replicas.partitions[slot].id, "the journal has no room to repeat a deletion");
+        }
+        if replicas.partitions[slot].derived_end().is_some() {
+            return self.wake_repair(replicas, slot);
+        }
+        let candidate = self.candidacies.all.remove(&slot).expect("it stands");
+        self.timers.cancel(Timer::Candidate(slot));
+        let assignment = self.candidacies.leads[&slot].clone();
+        if voters.len() > 1 && election::decide(voters, Patience::Waiting) != Verdict::Best(voters[0].node) {
+            let name = replicas.named(assignment.partition);
+            self.log_event(Kind::Uncompared, format_args!(
+                "{name}: leading although too few replicas have confirmed this log; what it may lack is lost"
+            ));
+        }
+        replicas.unrepairable.remove(&slot);
+        prove(replicas, slot);
+        self.take_role(replicas, slot, &assignment);
+        for answer in candidate.answers {
+            if let Err(error) = self.on_subscribe(replicas, answer.conn, &answer.asked, answer.standing) {
+                self.on_bad_peer(answer.conn, error);
+            }
+        }
+    }
+
+    /// Passes the lead to a whole member of the ISR, if this replica still has a hole (rule R41).
+    pub(super) fn resign_if_damaged(&mut self, replicas: &Replicas, slot: Slot) {
+        let Some(assignment) = self.candidacies.leads.get(&slot) else { return };
+        if !replicas.partitions[slot].is_leader() || !replicas.standing(slot).has_holes {
+            return;
+        }
+        let successor = self.standings(slot).find(|(of, log)| {
+            assignment.isr.contains(&of.node) && !log.has_holes && !log.is_blind && self.may_succeed(of.node)
+        });
+        if let Some(to) = successor.and_then(|(of, _)| Some((of.node, self.streams.get(&of.conn)?.epoch))) {
+            let epochs = (assignment.leader_epoch, assignment.partition_epoch);
+            self.handovers.push(Handover::new(assignment.partition, epochs, to));
+        }
+        self.timers.set(Timer::Resign(slot), self.now + RESIGN_AFTER);
+    }
+}
+
+/// Notes that the replica has all committed records (rule R33).
+fn prove(replicas: &mut Replicas, slot: Slot) {
+    replicas.partitions[slot].is_proven = true;
+    replicas.storage.suspect_tail(slot, false);
+}

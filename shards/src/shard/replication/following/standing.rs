@@ -1,0 +1,116 @@
+//! What a follower tells its leader about its log, and what it does with the leader's terms.
+
+use super::super::Replication;
+use super::super::bursts::Kind;
+use super::Link;
+use crate::ids::{ConnId, Offset};
+use crate::log::Slot;
+use crate::log::journal::Marker;
+use crate::mail::Durability;
+use crate::shard::replicas::Replicas;
+use crate::stream::{Ack, Handle, Repair, StreamError, Terms};
+
+impl Replication {
+    /// Returns the accepted subscription of a follower whose leader takes part in repairs.
+    pub(in super::super) fn subscription(&self, slot: Slot) -> Option<(ConnId, Handle)> {
+        let followed =
+            self.following.followed.get(&slot).filter(|f| f.is_accepted && f.epoch_start.is_some())?;
+        self.following.links.get(&followed.link).and_then(Link::conn).zip(followed.handle)
+    }
+
+    pub(in super::super) fn tell_standing(
+        &mut self,
+        replicas: &Replicas,
+        slot: Slot,
+        (conn, handle): (ConnId, Handle),
+    ) {
+        // The node may have been downgraded since the registration that this shard knows.
+        let understands = self.streams.get(&conn).is_some_and(|stream| {
+            self.nodes.get(&stream.node).is_some_and(|known| known.epoch == stream.epoch)
+                && self.peers.get(&stream.node).is_some_and(|peer| peer.repairs)
+        });
+        if understands && let Some(encoder) = self.say(conn) {
+            encoder.repair(handle, Repair::Standing(replicas.standing(slot)));
+        }
+    }
+
+    pub(super) fn on_leader_repair(
+        &mut self,
+        replicas: &mut Replicas,
+        conn: ConnId,
+        handle: Handle,
+        message: Repair,
+    ) -> Result<(), StreamError> {
+        match (message, self.asked(conn, handle)) {
+            (Repair::Standing(_), _) => {
+                return Err(StreamError::Impossible("a follower's standing from a leader"));
+            }
+            (Repair::Supply(supply), _) => self.on_supply(replicas, (conn, handle), supply),
+            (Repair::Want(want), Some(slot)) => {
+                let agrees = self.subscription(slot).is_some();
+                self.supply(replicas, slot, (conn, handle), want, agrees);
+            }
+            (Repair::Terms(terms), Some(slot)) => self.on_terms(replicas, slot, (conn, handle), terms),
+            (_, None) => {}
+        }
+        Ok(())
+    }
+
+    fn on_terms(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        (conn, handle): (ConnId, Handle),
+        terms: Terms,
+    ) {
+        let partition = &replicas.partitions[slot];
+        let (start, end) = (partition.log_start(), partition.log_end());
+        // The log holds records whose tombstones and markers it would never get (rule R40).
+        if start < end && end < terms.removed && partition.removal.removed < terms.removed {
+            let name = replicas.named(partition.id);
+            self.log_event(Kind::Emptied, format_args!(
+                "{name}: emptying the log, which ends at {end}: the leader may have removed tombstones up to {}",
+                terms.removed
+            ));
+            let is_cut = self.cut(replicas, slot, start);
+            self.unsubscribe(conn, handle);
+            return self.resubscribe(slot, is_cut);
+        }
+        let removal = &mut replicas.partitions[slot].removal;
+        removal.removable = removal.removable.max(terms.removable);
+        removal.removed = removal.removed.max(terms.removed);
+        replicas.storage.on_removable(slot);
+        if let Some(followed) = self.following.followed.get_mut(&slot) {
+            followed.epoch_start = Some(terms.epoch_start);
+        }
+        self.wake_repair(replicas, slot);
+    }
+
+    /// Returns the acknowledgement of what a crash would leave of the log. Another one follows when that is more.
+    pub(super) fn progress(&mut self, replicas: &mut Replicas, slot: Slot, handle: Handle) -> Option<Ack> {
+        let (partition, followed) =
+            (replicas.partitions.get_mut(slot)?, self.following.followed.get_mut(&slot)?);
+        let (ends, log_start) = (partition.ends(), replicas.storage.flushed_start(slot));
+        if log_start < partition.log_start() {
+            self.after_flush.insert((replicas.storage.last_marker(), slot));
+        }
+        let mut flushed_end = ends.flushed;
+        // Behind the start of the epoch, a record shows that the log has joined it (rule R36).
+        if followed.epoch_start == Some(flushed_end)
+            && flushed_end > Offset::ZERO
+            && partition.durability() == Durability::Fsync
+        {
+            let epoch = partition.follower()?.epoch;
+            let marker = *followed.join.get_or_insert_with(|| {
+                partition.join(epoch);
+                // A full disk must not hold up the partition.
+                replicas.storage.mark_joined(self.now, slot, epoch).unwrap_or(Marker(0))
+            });
+            if !replicas.storage.is_flushed(marker) {
+                self.after_flush.insert((marker, slot));
+                flushed_end = Offset(flushed_end.0 - 1);
+            }
+        }
+        Some(Ack { handle, log_start, log_end: ends.log, flushed_end })
+    }
+}

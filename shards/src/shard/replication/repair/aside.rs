@@ -1,0 +1,94 @@
+//! Writes committed records to a file before a leader that lacks them has them truncated (rule R37).
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::super::Replication;
+use super::Job;
+use super::supplying::{SUPPLY_BYTES, wanted};
+use crate::ids::Offset;
+use crate::log::Slot;
+use crate::log::storage::ReadFault;
+use crate::shard::replicas::{RepairRead, Replicas};
+use crate::stream::Want;
+
+impl Replication {
+    /// Returns whether a follower may truncate the `committed` offsets. If not, it sets them aside, and must ask again.
+    pub(in super::super) fn has_set_aside(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        committed: Range<Offset>,
+    ) -> bool {
+        let partition = &replicas.partitions[slot];
+        // Behind a hole the epochs are not exact, and the leader has what is truncated.
+        if committed.is_empty() || self.peers.is_empty() || partition.derived_end().is_some() {
+            return true;
+        }
+        if self.repairs.set_aside.get(&slot) == Some(&committed) {
+            self.repairs.set_aside.remove(&slot);
+            return true;
+        }
+        let epoch = partition.follower().map(|follower| follower.epoch).unwrap_or_default();
+        if self.repairs.job.is_none()
+            && let Some(folder) = replicas.storage.begin_aside(slot, committed.clone(), epoch)
+        {
+            self.repairs.job =
+                Some(Job { slot, began: self.now, is_aside: true, is_given_up: false, asking: None });
+            tracing::error!(
+                "{}: the leader lacks the committed offsets {} to {}; they are written to partitions/{folder} before \
+                 they are truncated, and stay there until you delete it",
+                replicas.named(partition.id),
+                committed.start,
+                committed.end.0 - 1
+            );
+        }
+        false
+    }
+
+    pub(super) fn read_aside(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
+        let log_end = replicas.partitions[slot].log_end();
+        replicas.read_for_repair(slot, range.start..log_end, SUPPLY_BYTES, RepairRead::Aside(range.start));
+    }
+
+    pub(super) fn on_aside_read(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        from: Offset,
+        result: Result<Vec<Bytes>, ReadFault>,
+    ) {
+        let job = self.repairs.job.as_mut().filter(|job| job.slot == slot && job.is_aside);
+        let Some(asking) = job.and_then(|job| job.asking.take_if(|asking| asking.range.start == from)) else {
+            return;
+        };
+        let to = asking.range.end;
+        match result {
+            Ok(batches) if !batches.is_empty() => {
+                let want = Want { from, to, cleaned: Offset::ZERO, anchor: None };
+                if replicas.storage.supply(wanted(&replicas.partitions[slot], want, batches)).is_err() {
+                    replicas.storage.cancel_rewrite();
+                }
+            }
+            Err(ReadFault::Hole { to: resumes, .. }) => {
+                self.supply_nothing(replicas, slot, from..resumes.min(to))
+            }
+            _ => self.supply_nothing(replicas, slot, from..to),
+        }
+    }
+
+    pub(super) fn on_set_aside(
+        &mut self,
+        replicas: &Replicas,
+        slot: Slot,
+        range: Range<Offset>,
+        is_done: bool,
+    ) {
+        let Some(partition) = replicas.partitions.get(slot) else { return };
+        if is_done {
+            self.repairs.counts.set_aside_offsets += range.end.0 - range.start.0;
+            self.repairs.set_aside.insert(slot, range.start.max(partition.log_start())..range.end);
+        }
+    }
+}

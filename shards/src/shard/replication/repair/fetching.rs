@@ -1,0 +1,164 @@
+//! Gets the batches that a segment lacks from the other replicas, and decides what happens if none has them.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::super::fill::fill;
+use super::super::{Replication, Timer};
+use crate::ids::{ConnId, Offset};
+use crate::log::Slot;
+use crate::shard::replicas::Replicas;
+use crate::stream::{Handle, Repair, Supply, Want};
+
+/// How long a replica may take to answer.
+const ANSWER_WAIT: Duration = Duration::from_secs(5);
+
+/// A range that the other replicas are asked for, one after the other.
+#[derive(Debug)]
+pub(super) struct Asking {
+    pub range: Range<Offset>,
+    /// The subscriptions of the replicas that have not answered. The last one was asked.
+    sources: Vec<(ConnId, Handle)>,
+    /// Whether all other replicas are among those that answer.
+    hears_all: bool,
+    /// The first offset in the range that one of those who answered may have.
+    resumes: Offset,
+}
+
+impl Replication {
+    pub(super) fn on_wanted(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
+        let mut sources: Vec<(ConnId, Handle)> = self.subscription(slot).into_iter().collect();
+        let mut followers: Vec<_> = self.standings(slot).collect();
+        followers.sort_by_key(|(_, log)| (!log.has_holes, log.is_proven));
+        sources.extend(followers.iter().map(|(of, _)| (of.conn, of.handle)));
+        let candidate = self.candidacies.all.get(&slot).filter(|candidate| candidate.is_best);
+        let answers = candidate.into_iter().flat_map(|candidate| &candidate.answers);
+        sources.extend(
+            answers
+                .filter(|answer| answer.standing.is_some())
+                .map(|answer| (answer.conn, answer.asked.handle)),
+        );
+        let is_elected = candidate.is_some() || replicas.partitions.get(slot).is_some_and(|p| p.is_leader());
+        let hears_all = is_elected && sources.len() == self.candidacies.others(slot).count();
+        let Some(job) = self.repairs.job.as_mut().filter(|_| replicas.partitions.get(slot).is_some()) else {
+            return;
+        };
+        job.asking = Some(Asking { resumes: range.end, range: range.clone(), sources, hears_all });
+        if job.is_aside {
+            self.read_aside(replicas, slot, range);
+        } else {
+            self.ask_next(replicas);
+        }
+    }
+
+    fn ask_next(&mut self, replicas: &mut Replicas) {
+        let Some((slot, asking)) =
+            self.repairs.job.as_ref().and_then(|job| Some((job.slot, job.asking.as_ref()?)))
+        else {
+            return;
+        };
+        let Some(partition) = replicas.partitions.get(slot) else { return };
+        let Some(&(conn, handle)) = asking.sources.last() else { return self.on_nobody_has(replicas) };
+        let Range { start: from, end: to } = asking.range;
+        let forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten);
+        let anchor = partition.epoch_of(to).filter(|_| to < partition.log_end());
+        let want = Want { from, to, cleaned: replicas.storage.cleaned(slot).max(forgotten), anchor };
+        match self.say(conn) {
+            Some(encoder) => {
+                encoder.repair(handle, Repair::Want(want));
+                self.timers.set(Timer::Want, self.now + ANSWER_WAIT);
+            }
+            None => self.on_want_overdue(replicas),
+        }
+    }
+
+    pub(in super::super) fn on_want_overdue(&mut self, replicas: &mut Replicas) {
+        if let Some(asking) = self.repairs.job.as_mut().and_then(|job| job.asking.as_mut()) {
+            asking.sources.pop();
+            asking.hears_all = false;
+            self.ask_next(replicas);
+        }
+    }
+
+    pub(in super::super) fn on_supply(
+        &mut self,
+        replicas: &mut Replicas,
+        source: (ConnId, Handle),
+        supply: Supply,
+    ) {
+        let Some(job) = self.repairs.job.as_mut().filter(|job| replicas.partitions.get(job.slot).is_some())
+        else {
+            return;
+        };
+        let is_asked = |asking: &&mut Asking| {
+            asking.sources.last() == Some(&source) && asking.range.start == supply.from
+        };
+        let Some(asking) = job.asking.as_mut().filter(is_asked) else { return };
+        self.timers.cancel(Timer::Want);
+        if supply.log_start > supply.from {
+            let start = supply.log_start.min(asking.range.end);
+            return self.take_as_deleted(replicas, start);
+        }
+        if supply.batches.is_empty() {
+            asking.sources.pop();
+            asking.resumes = asking.resumes.min(supply.resumes.max(supply.from.plus(1)));
+            return self.ask_next(replicas);
+        }
+        job.asking = None;
+        self.repairs.counts.fetched_bytes += supply.batches.len() as u64;
+        if let Err(error) = replicas.storage.supply(supply.batches) {
+            let name = replicas.named(replicas.partitions[job.slot].id);
+            tracing::warn!(
+                "{name}: refusing the batches from offset {} that a replica sent for a repair: {error}",
+                supply.from
+            );
+            job.is_given_up = true;
+            replicas.storage.cancel_rewrite();
+        }
+    }
+
+    /// Ends the repair of a hole whose offsets before `start` turn out to be deleted.
+    fn take_as_deleted(&mut self, replicas: &mut Replicas, start: Offset) {
+        let job = self.repairs.job.as_mut().expect("the caller found it");
+        job.asking = None;
+        job.is_given_up = start > replicas.partitions[job.slot].log_start()
+            && !replicas.delete_like_others(job.slot, start);
+        replicas.storage.cancel_rewrite();
+    }
+
+    fn on_nobody_has(&mut self, replicas: &mut Replicas) {
+        let job = self.repairs.job.as_mut().expect("the caller found it");
+        let (slot, Asking { range, hears_all, resumes, .. }) =
+            (job.slot, job.asking.take().expect("it asked"));
+        let partition = &replicas.partitions[slot];
+        let is_start_unknown = replicas.storage.damage(slot).is_some_and(|damage| damage.is_start_unknown);
+        let repair = self.repairs.all.get_mut(&slot);
+        if hears_all && is_start_unknown && range.start == partition.log_start() {
+            return self.take_as_deleted(replicas, resumes);
+        }
+        // Only the elected replica gives records up. The others then copy that from it.
+        if repair.as_ref().is_some_and(|repair| repair.accepts_loss) && partition.follower().is_none() {
+            let name = replicas.named(partition.id);
+            tracing::error!(
+                "{name}: giving up the offsets {} to {}, as an operator asked",
+                range.start,
+                resumes.0 - 1
+            );
+            self.repairs.counts.lost_offsets += resumes.0 - range.start.0;
+            return self.supply_nothing(replicas, slot, range.start..resumes);
+        }
+        repair.into_iter().for_each(|repair| repair.is_hopeless |= hears_all);
+        job.is_given_up = true;
+        replicas.storage.cancel_rewrite();
+    }
+
+    /// Supplies batches without records for `range`.
+    pub(super) fn supply_nothing(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
+        let (partition, mut fillers) = (&replicas.partitions[slot], Vec::new());
+        let epoch = partition.epoch_of(range.end).unwrap_or_default();
+        fill(partition, range.start, range.end, epoch, &mut fillers);
+        if replicas.storage.supply(fillers.concat().into()).is_err() {
+            replicas.storage.cancel_rewrite();
+        }
+    }
+}

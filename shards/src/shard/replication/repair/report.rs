@@ -1,0 +1,90 @@
+//! Tells operators what is damaged, and how far its repair is.
+
+use super::super::Replication;
+use crate::ids::{NodeId, Offset};
+use crate::log::Slot;
+use crate::repair::{DAMAGED_LISTED_MAX, DamagedReplica, RepairState, RepairStats};
+use crate::shard::replicas::Replicas;
+
+/// The most holes of one replica that are reported.
+const HOLES_LISTED_MAX: usize = 16;
+
+impl Replication {
+    /// Logs a replica's holes if there are more than the last time.
+    pub(super) fn log_damage(&mut self, replicas: &Replicas, slot: Slot) {
+        let (Some(repair), Some(damage)) = (self.repairs.all.get_mut(&slot), replicas.storage.damage(slot))
+        else {
+            return;
+        };
+        // Without a checkpoint, each log that has deleted records begins with a hole.
+        let holes = &damage.holes[usize::from(damage.is_start_unknown)..];
+        let missing = holes.iter().map(|hole| (hole.end.0 - hole.start.0).max(1)).sum();
+        if replicas.topics.is_some() && std::mem::replace(&mut repair.logged, missing) < missing {
+            let ranges = holes.iter().take(HOLES_LISTED_MAX).map(|hole| match hole.is_empty() {
+                true => format!("the segment with offset {}", hole.start),
+                false => format!("offsets {} to {}", hole.start, hole.end.0 - 1),
+            });
+            let (name, ranges) =
+                (replicas.named(replicas.partitions[slot].id), ranges.collect::<Vec<_>>().join(", "));
+            tracing::error!(
+                "{name}: damaged or missing on this disk: {ranges}; repairing that from other replicas"
+            );
+        }
+    }
+
+    pub(in super::super) fn on_unrepairable(&mut self, replicas: &mut Replicas, slot: Slot) {
+        if replicas.unrepairable.insert(slot) {
+            tracing::error!("{}: {}", replicas.named(replicas.partitions[slot].id), replicas.loss(slot));
+        }
+    }
+
+    pub fn repair_stats(&self, replicas: &Replicas) -> RepairStats {
+        let (checks_left, scrubbed_bytes) = replicas.storage.scrub_progress();
+        let mut stats = RepairStats { checks_left, scrubbed_bytes, ..self.repairs.counts.clone() };
+        let mut slots: Vec<Slot> =
+            replicas.storage.damaged().chain(self.repairs.all.keys().copied()).collect();
+        slots.extend(self.candidacies.all.keys());
+        slots.sort_unstable();
+        slots.dedup();
+        slots.retain(|&slot| replicas.partitions.get(slot).is_some());
+        let is_damaged = |slot: &Slot| {
+            replicas.storage.damage(*slot).is_some()
+                || self.repairs.all.contains_key(slot)
+                || replicas.unrepairable.contains(slot)
+        };
+        stats.damaged_replicas = slots.iter().filter(|slot| is_damaged(slot)).count() as u64;
+        stats.unrepairable_replicas = replicas.unrepairable.len() as u64;
+        stats.comparing = self.candidacies.all.len() as u64;
+        slots.sort_by_key(|slot| (!replicas.unrepairable.contains(slot), !is_damaged(slot)));
+        stats.replicas =
+            slots.into_iter().take(DAMAGED_LISTED_MAX).map(|slot| self.describe(replicas, slot)).collect();
+        stats
+    }
+
+    fn describe(&self, replicas: &Replicas, slot: Slot) -> DamagedReplica {
+        let (partition, damage) = (&replicas.partitions[slot], replicas.storage.damage(slot));
+        let candidate = self.candidacies.all.get(&slot);
+        let state = match replicas.storage.rewrite_progress() {
+            _ if replicas.unrepairable.contains(&slot) => RepairState::Unrepairable,
+            Some((of, percent)) if of == slot => RepairState::Rewriting { percent },
+            _ if candidate.is_some_and(|candidate| !candidate.is_best) => RepairState::Comparing,
+            _ if damage.and_then(|damage| damage.hole_from(Offset::ZERO)).is_some() => RepairState::Waiting,
+            _ if partition.derived_end().is_some() => RepairState::Rereading,
+            _ => RepairState::Waiting,
+        };
+        let is_heard = |node: &NodeId| {
+            self.standings(slot).any(|(of, _)| of.node == *node)
+                || candidate
+                    .is_some_and(|candidate| candidate.answers.iter().any(|answer| answer.node == *node))
+        };
+        let leader =
+            partition.follower().map(|follower| follower.leader).filter(|_| state == RepairState::Waiting);
+        DamagedReplica {
+            partition: partition.id,
+            holes: damage.iter().flat_map(|damage| &damage.holes).take(HOLES_LISTED_MAX).cloned().collect(),
+            lost_from: damage.is_some_and(|damage| damage.is_tail_suspect).then(|| partition.log_end()),
+            state,
+            waits_for: self.candidacies.others(slot).filter(|node| !is_heard(node)).chain(leader).collect(),
+        }
+    }
+}

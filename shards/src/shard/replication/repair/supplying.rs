@@ -1,0 +1,75 @@
+//! Serves the batches that another replica wants for its repair.
+
+use bytes::Bytes;
+
+use super::super::Replication;
+use super::super::fill::without_gaps;
+use crate::batch;
+use crate::ids::{ConnId, LeaderEpoch};
+use crate::log::Slot;
+use crate::log::storage::ReadFault;
+use crate::partition::Partition;
+use crate::shard::replicas::{RepairRead, Replicas};
+use crate::stream::{Handle, Repair, Supply, Want};
+
+/// The most that is sent in one answer, unless a single batch is larger.
+pub(super) const SUPPLY_BYTES: usize = 1024 * 1024;
+
+impl Replication {
+    /// `agrees` says that the two logs are known to agree, because one replica follows the other.
+    pub(in super::super) fn supply(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        to: (ConnId, Handle),
+        want: Want,
+        agrees: bool,
+    ) {
+        let partition = &replicas.partitions[slot];
+        let is_anchored = want.anchor.is_some()
+            && want.to < partition.log_end()
+            && partition.epoch_of(want.to) == want.anchor;
+        let below = if agrees || is_anchored { partition.log_end() } else { partition.high_watermark() };
+        let knows_aborted = want.from >= want.cleaned
+            || (partition.derived_end().is_none() && partition.high_watermark() >= want.cleaned);
+        let below = if knows_aborted && want.from >= partition.log_start() { below } else { want.from };
+        replicas.read_for_repair(slot, want.from..below, SUPPLY_BYTES, RepairRead::Supply(to.0, to.1, want));
+    }
+
+    pub(super) fn on_supply_read(
+        &mut self,
+        replicas: &Replicas,
+        slot: Slot,
+        (conn, handle): (ConnId, Handle),
+        want: Want,
+        result: Result<Vec<Bytes>, ReadFault>,
+    ) {
+        let partition = &replicas.partitions[slot];
+        let (batches, resumes) = match result {
+            Ok(batches) if want.from >= partition.log_start() => (wanted(partition, want, batches), want.to),
+            Err(ReadFault::Hole { to, .. }) => (Bytes::new(), to),
+            // No answer is better than one that says that the records are not here.
+            Err(ReadFault::Overloaded) => return,
+            _ => (Bytes::new(), want.to),
+        };
+        let supply = Supply { from: want.from, log_start: partition.log_start(), resumes, batches };
+        if let Some(encoder) = self.say(conn) {
+            encoder.repair(handle, Repair::Supply(supply));
+        }
+    }
+}
+
+/// Joins those of `batches` that `want` asks for, with fillers for the gaps. Where the other replica has forgotten which
+/// transactions were aborted, their records are left out, as its own compaction had done.
+pub(super) fn wanted(partition: &Partition, want: Want, batches: Vec<Bytes>) -> Bytes {
+    let (parts, _) = without_gaps(partition, want.from, batches).unwrap_or_default();
+    let kept = parts.into_iter().map_while(|part| {
+        let header = batch::parse_header(&part).ok()?;
+        let (base, epoch) =
+            (header.base().filter(|&base| base < want.to)?, LeaderEpoch::from_wire(header.leader_epoch)?);
+        let is_aborted = || partition.ledger().is_some_and(|ledger| ledger.aborted_of(&header).is_some());
+        let is_left_out = base < want.cleaned && !header.attributes.is_control() && is_aborted();
+        Some(if is_left_out { batch::filler(base, header.offsets(), epoch) } else { part })
+    });
+    kept.collect::<Vec<_>>().concat().into()
+}

@@ -1,0 +1,79 @@
+//! A leader's terms: where its epoch begins, and how far all replicas may remove tombstones and markers.
+
+use super::Replication;
+use super::leading::Subscriber;
+use crate::ids::{NodeId, Offset};
+use crate::log::Slot;
+use crate::log::journal::Marker;
+use crate::mail::Durability;
+use crate::shard::replicas::Replicas;
+use crate::stream::{Repair, Terms};
+
+impl Replication {
+    /// Whether there are several `replicas`, and all take part in comparisons and repairs.
+    pub(super) fn all_repair(&self, replicas: &[NodeId]) -> bool {
+        replicas.len() > 1
+            && replicas.iter().all(|node| self.peers.get(node).is_some_and(|peer| peer.repairs))
+    }
+
+    /// Records on disk that a new leader has joined its epoch (rule R36).
+    pub(super) fn join_as_leader(&mut self, replicas: &mut Replicas, slot: Slot) {
+        let partition = &mut replicas.partitions[slot];
+        if partition.compares
+            && partition.durability() == Durability::Fsync
+            && partition.log_end() > Offset::ZERO
+            && let Some(marker) =
+                partition.leads().and_then(|epoch| replicas.storage.mark_joined(self.now, slot, epoch))
+        {
+            partition.join_as_leader(marker.0);
+            self.after_flush.insert((marker, slot));
+        }
+    }
+
+    pub fn on_flushed(&mut self, replicas: &mut Replicas, upto: Marker) {
+        while let Some(&(marker, slot)) = self.after_flush.first()
+            && marker <= upto
+        {
+            self.after_flush.pop_first();
+            match replicas.partitions.get_mut(slot) {
+                Some(partition) if partition.is_leader() => {
+                    partition.on_join_flushed(upto.0);
+                    replicas.settle(slot);
+                    self.reconsider(replicas, slot);
+                }
+                _ => self.owe_ack(slot),
+            }
+        }
+    }
+
+    /// Lets tombstones and markers go as far as all replicas have compacted (rule R39). No replica then holds a record
+    /// that one of them deletes, so replicas may take ranges of their logs from each other.
+    pub(super) fn agree_on_removal(&mut self, replicas: &mut Replicas, slot: Slot) {
+        let Some(in_sync) = replicas.partitions[slot].in_sync() else { return };
+        let own = replicas.standing(slot).cleaned;
+        if own == Offset::ZERO || self.standings(slot).count() + 1 < in_sync.replicas() {
+            return;
+        }
+        let removable = self.standings(slot).map(|(_, standing)| standing.cleaned).fold(own, Offset::min);
+        let removal = &mut replicas.partitions[slot].removal;
+        if removable > removal.removable {
+            (removal.removable, removal.removed) = (removable, removal.removed.max(removable));
+            replicas.storage.on_removable(slot);
+            self.tell_all_terms(replicas, slot);
+        }
+    }
+
+    pub(super) fn tell_all_terms(&mut self, replicas: &Replicas, slot: Slot) {
+        for (subscriber, _) in self.standings(slot).collect::<Vec<_>>() {
+            self.tell_terms(replicas, slot, subscriber);
+        }
+    }
+
+    pub(super) fn tell_terms(&mut self, replicas: &Replicas, slot: Slot, to: Subscriber) {
+        let partition = &replicas.partitions[slot];
+        if let (Some(epoch_start), Some(encoder)) = (partition.epoch_start(), self.say(to.conn)) {
+            let (removable, removed) = (partition.removal.removable, partition.removal.removed);
+            encoder.repair(to.handle, Repair::Terms(Terms { epoch_start, removable, removed }));
+        }
+    }
+}

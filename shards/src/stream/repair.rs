@@ -1,0 +1,232 @@
+//! The messages with which replicas compare and repair their logs.
+//!
+//! A follower sends them only to a node whose registration says that it knows them. A leader sends them only for a
+//! subscription that came with a [`Standing`]. Each begins with the subscription's handle. An epoch of -1 is none.
+//!
+//! ```text
+//! Standing    32   joined i32, last_epoch i32, log_start u64, log_end u64, high_watermark u64, cleaned u64, flags u8
+//! Terms       33   epoch_start u64, removable u64, removed u64
+//! Want        34   from u64, to u64, cleaned u64, anchor i32
+//! Supply      35   from u64, log_start u64, resumes u64, len u32, batches (len bytes)
+//! ```
+
+use bytes::{BufMut, Bytes};
+
+use super::decode::Fields;
+use super::{Encoder, Handle, Message, StreamError};
+use crate::ids::{LeaderEpoch, Offset};
+
+/// A follower's description of its log. It precedes the subscription, and is sent again when it changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Standing {
+    /// The newest leader epoch whose start the log has reached.
+    pub joined: Option<LeaderEpoch>,
+    /// The leader epoch of the last record.
+    pub last_epoch: Option<LeaderEpoch>,
+    pub log_start: Offset,
+    pub log_end: Offset,
+    pub high_watermark: Offset,
+    /// The end of the compacted part, or 0 while the log is damaged.
+    pub cleaned: Offset,
+    /// Whether the replica has been in the ISR since its node started.
+    pub is_proven: bool,
+    /// Whether it knows that records after `log_end` may have been lost.
+    pub is_suspect: bool,
+    /// Whether its producers and transactions are incomplete.
+    pub is_blind: bool,
+    pub has_holes: bool,
+}
+
+/// What a leader tells a follower before it accepts the subscription, and again when it changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Terms {
+    pub epoch_start: Offset,
+    /// All replicas have compacted this far, so tombstones and markers below it may go.
+    pub removable: Offset,
+    /// The leader's log may lack tombstones and markers below this offset.
+    pub removed: Offset,
+}
+
+/// A request for the batches of `from..to`, in either direction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Want {
+    pub from: Offset,
+    pub to: Offset,
+    /// The sender no longer knows which transactions below this offset were aborted.
+    pub cleaned: Offset,
+    /// The leader epoch of the sender's record at `to`. Logs that agree there agree before it.
+    pub anchor: Option<LeaderEpoch>,
+}
+
+/// The answer to a [`Want`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Supply {
+    pub from: Offset,
+    pub log_start: Offset,
+    /// Without batches, the next offset that the sender may have.
+    pub resumes: Offset,
+    /// Batches from the one that holds `from`, without gaps. Empty if the sender lacks that one.
+    pub batches: Bytes,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Repair {
+    Standing(Standing),
+    Terms(Terms),
+    Want(Want),
+    Supply(Supply),
+}
+
+/// A message `M` of replication, or one of repair.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum WithRepair<M> {
+    Plain(M),
+    Repair(Handle, Repair),
+}
+
+impl Encoder {
+    pub(crate) fn repair(&mut self, handle: Handle, message: Repair) {
+        let wire = |epoch: Option<LeaderEpoch>| epoch.map_or(-1, LeaderEpoch::wire);
+        let kind = match message {
+            Repair::Standing(_) => 32,
+            Repair::Terms(_) => 33,
+            Repair::Want(_) => 34,
+            Repair::Supply(_) => 35,
+        };
+        self.put(kind, |out| {
+            out.put_u32(handle.0);
+            match &message {
+                Repair::Standing(s) => {
+                    out.put_i32(wire(s.joined));
+                    out.put_i32(wire(s.last_epoch));
+                    [s.log_start, s.log_end, s.high_watermark, s.cleaned]
+                        .iter()
+                        .for_each(|o| out.put_u64(o.0));
+                    let flags = [s.is_proven, s.is_suspect, s.is_blind, s.has_holes];
+                    out.put_u8((0..).zip(flags).map(|(bit, is_set)| u8::from(is_set) << bit).sum());
+                }
+                Repair::Terms(t) => {
+                    [t.epoch_start, t.removable, t.removed].iter().for_each(|o| out.put_u64(o.0))
+                }
+                Repair::Want(w) => {
+                    [w.from, w.to, w.cleaned].iter().for_each(|o| out.put_u64(o.0));
+                    out.put_i32(wire(w.anchor));
+                }
+                Repair::Supply(s) => {
+                    [s.from, s.log_start, s.resumes].iter().for_each(|o| out.put_u64(o.0));
+                    out.put_u32(u32::try_from(s.batches.len()).expect("a read is smaller than a frame"));
+                }
+            }
+        });
+        if let Repair::Supply(Supply { batches, .. }) = message
+            && !batches.is_empty()
+        {
+            self.put_part(batches);
+        }
+    }
+}
+
+fn epoch(fields: &mut Fields<'_>) -> Result<Option<LeaderEpoch>, StreamError> {
+    fields.take().map(i32::from_be_bytes).map(LeaderEpoch::from_wire)
+}
+
+impl<M: Message> Message for WithRepair<M> {
+    fn read(kind: u8, f: &mut Fields<'_>) -> Result<Self, StreamError> {
+        if !(32..=35).contains(&kind) {
+            return M::read(kind, f).map(Self::Plain);
+        }
+        let handle = f.handle()?;
+        let message = match kind {
+            32 => {
+                let (joined, last_epoch) = (epoch(f)?, epoch(f)?);
+                let (log_start, log_end, high_watermark, cleaned) =
+                    (f.offset()?, f.offset()?, f.offset()?, f.offset()?);
+                let flags = f.u8()?;
+                let [is_proven, is_suspect, is_blind, has_holes] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
+                if log_start > log_end || high_watermark > log_end {
+                    return Err(StreamError::Impossible("a log start or high watermark above the log end"));
+                }
+                Repair::Standing(Standing {
+                    joined,
+                    last_epoch,
+                    log_start,
+                    log_end,
+                    high_watermark,
+                    cleaned,
+                    is_proven,
+                    is_suspect,
+                    is_blind,
+                    has_holes,
+                })
+            }
+            33 => Repair::Terms(Terms {
+                epoch_start: f.offset()?,
+                removable: f.offset()?,
+                removed: f.offset()?,
+            }),
+            34 => Repair::Want(Want {
+                from: f.offset()?,
+                to: f.offset()?,
+                cleaned: f.offset()?,
+                anchor: epoch(f)?,
+            }),
+            _ => {
+                let (from, log_start, resumes) = (f.offset()?, f.offset()?, f.offset()?);
+                Repair::Supply(Supply { from, log_start, resumes, batches: f.bytes()? })
+            }
+        };
+        Ok(Self::Repair(handle, message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frame::PREFIX;
+    use crate::stream::{FromLeader, Messages};
+
+    fn all() -> Vec<Repair> {
+        let (a, b, c) = (Offset(1), Offset(2), Offset(3));
+        let standing =
+            Standing { joined: Some(LeaderEpoch(7)), log_end: c, is_blind: true, ..Standing::default() };
+        vec![
+            Repair::Standing(standing),
+            Repair::Terms(Terms { epoch_start: c, removable: a, removed: b }),
+            Repair::Supply(Supply {
+                from: b,
+                log_start: a,
+                resumes: c,
+                batches: Bytes::from_static(b"batches"),
+            }),
+            Repair::Want(Want { from: a, to: c, cleaned: b, anchor: None }),
+        ]
+    }
+
+    fn frame(messages: Vec<Repair>) -> Bytes {
+        let mut encoder = Encoder::default();
+        messages.into_iter().for_each(|message| encoder.repair(Handle(9), message));
+        Bytes::from(encoder.take().unwrap().concat()).slice(PREFIX..)
+    }
+
+    #[test]
+    fn messages_survive_their_bytes() {
+        let frame = frame(all());
+        let read: Vec<_> = Messages::<WithRepair<FromLeader>>::new(&frame).map(Result::unwrap).collect();
+        assert_eq!(read, all().into_iter().map(|m| WithRepair::Repair(Handle(9), m)).collect::<Vec<_>>());
+        assert_eq!(crc_fast::crc32_iscsi(&frame), 0, "released nodes read these bytes");
+    }
+
+    #[test]
+    fn a_message_that_is_cut_short_is_an_error() {
+        for message in all() {
+            let whole = frame(vec![message]);
+            for len in 1..whole.len() {
+                let part = whole.slice(..len);
+                assert_eq!(
+                    Messages::<WithRepair<FromLeader>>::new(&part).next(),
+                    Some(Err(StreamError::CutShort))
+                );
+            }
+        }
+    }
+}

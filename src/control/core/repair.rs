@@ -1,0 +1,99 @@
+//! Tells the shards what they need to compare and repair their logs, and proposes their requests to pass a lead on.
+//!
+//! This module runs on the control core and is pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use highwater_metadata::command::{Command, HANDOVER_WEIGHT};
+use highwater_metadata::image::{FeatureLevel, Image};
+use highwater_shards::ids::{PartitionId, ShardId};
+use highwater_shards::mail::{Assignment, FromControl};
+use highwater_shards::repair::{Directive, Elected, Handover, Peer};
+
+use super::Control;
+use crate::io::Output;
+
+/// After a clean stop or an unclean election, an elected replica waits for the others only for this share of the time.
+const SHORT_WAIT_SHARE: u32 = 10;
+
+#[derive(Debug)]
+pub(super) struct Comparisons {
+    wait: Duration,
+    /// The list of nodes that was last sent to the shards.
+    peers: Arc<[Peer]>,
+    /// The requests that are not proposed yet. Shards repeat them, so one that fails is dropped.
+    pub handovers: BTreeMap<PartitionId, Handover>,
+}
+
+impl Default for Comparisons {
+    fn default() -> Self {
+        Self { wait: Duration::from_secs(30), peers: Arc::new([]), handovers: BTreeMap::new() }
+    }
+}
+
+impl Control {
+    /// Sets how long a restarted node that is elected waits for a second replica to compare its log with.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_election_wait(mut self, wait: Duration) -> Self {
+        self.comparisons.wait = wait;
+        self
+    }
+
+    fn repairs(&self) -> bool {
+        self.config.register.feature_level >= FeatureLevel::REPAIR
+    }
+
+    fn direct(&mut self, shard: ShardId, directive: Directive) {
+        self.outputs.push_back(Output::ToShard { shard, message: FromControl::Repair(directive) });
+    }
+
+    /// Sends the list of what the nodes can do, if it has changed.
+    pub(super) fn tell_peers(&mut self, view: &Image) {
+        let peers = view.nodes.values().map(|info| {
+            let mut peer = Peer::new(info.id);
+            (peer.repairs, peer.may_lead) =
+                (info.feature_level >= FeatureLevel::REPAIR, info.capabilities.leader);
+            peer
+        });
+        let peers: Arc<[Peer]> = peers.collect();
+        if self.repairs() && peers != self.comparisons.peers {
+            self.comparisons.peers = peers.clone();
+            for shard in self.shard_ids() {
+                self.direct(shard, Directive::Peers(peers.clone()));
+            }
+        }
+    }
+
+    /// Sends the terms for those of `assignments` in which this node leads alone.
+    pub(super) fn tell_elected(&mut self, shard: ShardId, view: &Image, assignments: &[Assignment]) {
+        let is_alone =
+            |a: &&Assignment| a.leader == Some(self.node()) && a.isr.len() == 1 && a.replicas.len() > 1;
+        let terms = assignments.iter().filter(is_alone).filter_map(|assignment| {
+            let state = view.partition(assignment.partition)?;
+            let is_short = state.recovering || self.config.register.clean_stop.is_some();
+            let wait = self.comparisons.wait / if is_short { SHORT_WAIT_SHARE } else { 1 };
+            Some(Elected::new(assignment.partition, state.elr.clone(), wait))
+        });
+        let terms: Vec<Elected> = terms.collect();
+        if self.repairs() && !terms.is_empty() {
+            self.direct(shard, Directive::Elected(terms));
+        }
+    }
+
+    /// Returns a command with as many of the waiting requests as fit into `bytes_max`.
+    pub(super) fn handover_command(&mut self, bytes_max: usize) -> Option<Command> {
+        let is_known = self.image.nodes.values().all(|node| node.feature_level >= FeatureLevel::REPAIR);
+        let is_current = |handover: &Handover| {
+            let state = self.image.partition(handover.partition);
+            is_known && state.is_some_and(|state| state.partition_epoch == handover.partition_epoch)
+        };
+        let waiting =
+            std::iter::from_fn(|| self.comparisons.handovers.pop_first()).map(|(_, handover)| handover);
+        let all: Vec<Handover> =
+            waiting.filter(is_current).take(bytes_max.saturating_sub(4) / HANDOVER_WEIGHT).collect();
+        (!all.is_empty()).then_some(Command::HandOver(all))
+    }
+}
