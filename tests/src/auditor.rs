@@ -99,7 +99,11 @@ impl Auditor {
                     let what = format!("{partition}: the end is {latest}, though {end} was acknowledged");
                     return Err(broken(liveness::NAME, what));
                 }
-                self.stage = Stage::Read { replicas: scene.replicas(partition), at: 0, end: latest.0 };
+                self.stage = Stage::Read {
+                    replicas: scene.replicas(partition),
+                    at: scene.judge.deleted(partition),
+                    end: latest.0,
+                };
             }
             (Stage::Read { replicas, at, end }, Said::Read(Ok(said))) => {
                 let Call::Read(read) = &open.call else { return Err(broken("wire", "a read nobody sent")) };
@@ -110,7 +114,7 @@ impl Auditor {
                     scene.judge.audit(partition, open.node, &self.log, next)?;
                     self.records += next;
                     self.log.clear();
-                    *at = 0;
+                    *at = scene.judge.deleted(partition);
                     replicas.pop();
                     if replicas.is_empty() {
                         self.todo.pop();

@@ -100,6 +100,19 @@ pub struct Config {
     /// Whether to corrupt a node's journals each time the node goes down.
     /// One bit of flushed data is flipped in each shard's journal.
     pub rot: bool,
+    /// Which files of a cluster are damaged, if any. Its topics then have three replicas and flush before they answer.
+    pub damage: Option<Damage>,
+    /// Whether records are deleted and compacted, sooner than nodes come back. Such a run has transactions.
+    pub forgets: bool,
+}
+
+/// The two kinds of damage that a cluster promises to repair.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Damage {
+    /// Anything happens to the files of this node.
+    OneNode(usize),
+    /// Batches are damaged on all nodes, but each batch on only one.
+    OneCopy,
 }
 
 /// The settings of a topic.
@@ -181,6 +194,8 @@ impl Config {
             script: Vec::new(),
             crash_at: None,
             rot: false,
+            damage: None,
+            forgets: false,
         }
     }
 

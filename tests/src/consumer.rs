@@ -6,7 +6,7 @@ use std::time::Duration;
 use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{Locate, PartitionError};
 
-use crate::checkers::{Verdict, broken, visible};
+use crate::checkers::{Verdict, acked, broken, visible};
 use crate::client::{Move, Open, Scene};
 use crate::config::PIPELINE_MAX;
 use crate::rng::Rng;
@@ -38,6 +38,7 @@ impl Consumer {
             Some((partition, offset)) if rng.flip() => (partition, rng.below(offset + 1)),
             _ => (*rng.pick(scene.partitions), 0),
         };
+        let offset = offset.max(scene.judge.deleted(partition));
         let leader = scene.leader(partition, rng);
         if rng.chance(200) {
             let at = *rng.pick(&[Locate::Earliest, Locate::Latest, Locate::Latest, Locate::LargestTimestamp]);
@@ -70,22 +71,30 @@ impl Consumer {
             (Call::Read(read), Said::Read(Err(PartitionError::OffsetOutOfRange))) => {
                 let (partition, offset) = (read.partition, read.offset);
                 let least = scene.judge.least(partition, &open.known);
-                if !read.from_follower && offset.0 <= least {
+                if !read.from_follower && (scene.judge.deleted(partition)..=least).contains(&offset.0) {
                     let what =
                         format!("{partition}: {offset} is out of range, though {least} had been passed");
                     return Err(broken(visible::NAME, what));
                 }
                 Ok(())
             }
+            (Call::Read(read), Said::Read(Err(PartitionError::Damaged { .. }))) => Err(broken(
+                acked::NAME,
+                format!("{}: the records at {} are given up", read.partition, read.offset),
+            )),
             (Call::Read(_), Said::Read(Err(_))) | (Call::Locate { .. }, Said::Located(Err(_))) => Ok(()),
             (&Call::Locate { partition, at }, Said::Located(Ok(found))) => match (at, found) {
-                (Locate::Earliest, Some(Offset(0))) => Ok(()),
+                (Locate::Earliest, Some(start)) if start.0 <= scene.judge.deleted(partition) => Ok(()),
                 (Locate::Latest, Some(offset)) => scene.judge.on_latest(open, partition, offset.0, scene.now),
                 (Locate::LargestTimestamp, Some(offset)) => {
                     scene.judge.on_largest(open, partition, offset, scene.now)
                 }
                 // There is no largest timestamp if there are no records.
-                (Locate::LargestTimestamp, None) if scene.judge.least(partition, &open.known) == 0 => Ok(()),
+                (Locate::LargestTimestamp, None)
+                    if scene.judge.least(partition, &open.known) <= scene.judge.deleted(partition) =>
+                {
+                    Ok(())
+                }
                 (at, found) => Err(broken("locate", format!("{partition}: {at:?}: {found:?}"))),
             },
             (call, said) => Err(broken("wire", format!("{call:?} was answered with {said:?}"))),

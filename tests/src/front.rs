@@ -5,6 +5,7 @@
 //! The read is then retried once.
 
 use std::collections::VecDeque;
+use std::mem::discriminant;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -439,7 +440,7 @@ fn refusal(correlation: u32, kind: u8, error: PartitionError) -> Reply {
 }
 
 /// All errors, in the order of their codes in the protocol, which begin at 1.
-const ERRORS: [PartitionError; 18] = [
+const ERRORS: [PartitionError; 19] = [
     PartitionError::NotOwned,
     PartitionError::NotLeader,
     PartitionError::FencedLeaderEpoch,
@@ -458,10 +459,12 @@ const ERRORS: [PartitionError; 18] = [
     PartitionError::StorageFull,
     PartitionError::Overloaded,
     PartitionError::StorageFailed,
+    PartitionError::Damaged { from: Offset::ZERO, to: None },
 ];
 
 fn code_of(error: PartitionError) -> u8 {
-    let at = ERRORS.iter().position(|&e| e == error).expect("ERRORS has every error");
+    let at =
+        ERRORS.iter().position(|e| discriminant(e) == discriminant(&error)).expect("ERRORS has every error");
     u8::try_from(at + 1).expect("a small table")
 }
 

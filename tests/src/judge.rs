@@ -86,6 +86,11 @@ pub trait Judge: Debug {
     /// `known` is the partition state that clients had seen before sending the request.
     fn least(&self, partition: PartitionId, known: &Known) -> u64;
 
+    /// Returns the offset below which clients have asked to delete the partition's records.
+    fn deleted(&self, _: PartitionId) -> u64 {
+        0
+    }
+
     /// Checks the records that a consumer got. Returns their batches and the offset to read next.
     fn on_read(
         &mut self,

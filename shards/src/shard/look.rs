@@ -37,6 +37,12 @@ impl<F: Front> Shard<F> {
         })
     }
 
+    /// Returns the damage that this shard knows of, and its counters of repairs.
+    #[doc(hidden)]
+    pub fn repair_stats(&self) -> crate::repair::RepairStats {
+        self.replication.repair_stats(&self.replicas)
+    }
+
     pub(super) fn observation(&mut self, now: Instant) -> Observation {
         let traces = self.replicas.tracer.observe(now);
         let (replicas, stats) = (&self.replicas, &self.replicas.stats);
@@ -62,7 +68,7 @@ impl<F: Front> Shard<F> {
             bytes_appended: stats.bytes_appended,
             bytes_read: stats.bytes_read,
             damaged_batches: replicas.storage.stats().damaged_batches,
-            repair: self.replication.repair_stats(replicas),
+            repair: self.repair_stats(),
             replicas: replicas.partitions.taken().map(replica).collect(),
             streams: self.replication.observe(now, replicas),
             traces,

@@ -5,6 +5,7 @@
 //! different records for one offset, and no record that a consumer saw vanishes.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use highwater_shards::ids::{NodeId, PartitionId};
 
@@ -101,14 +102,29 @@ impl Committed {
         self.bases.contains_key(&uid)
     }
 
-    /// Checks that the replica on `node` has every committed batch.
+    /// Returns the end of the batches that follow `from` without a gap and that were all acknowledged.
+    pub fn acked_end(&self, partition: PartitionId, from: u64) -> u64 {
+        let mut end = from;
+        while let Some(place) = self.logs.get(&partition).and_then(|log| log.get(&end)).filter(|p| p.acked) {
+            end += place.records;
+        }
+        end
+    }
+
+    /// Checks that the replica on `node` has every committed batch that was not deleted.
     ///
-    /// `seen` lists all of the replica's batches below offset `end`. Each of these batches must already have been
-    /// passed to [`Committed::learn`].
-    pub fn audit(&self, partition: PartitionId, node: NodeId, seen: &[(u64, Uid)], end: u64) -> Verdict {
+    /// `seen` lists all of the replica's batches in `offsets`. Each of these batches must already have been passed to
+    /// [`Committed::learn`].
+    pub fn audit(
+        &self,
+        partition: PartitionId,
+        node: NodeId,
+        seen: &[(u64, Uid)],
+        offsets: Range<u64>,
+    ) -> Verdict {
         let Some(log) = self.logs.get(&partition) else { return Ok(()) };
-        let mut seen = seen.iter().peekable();
-        for (&base, place) in log.range(..end) {
+        let (mut seen, end) = (seen.iter().peekable(), offsets.end);
+        for (&base, place) in log.range(offsets) {
             while seen.next_if(|&&(b, _)| b < base).is_some() {}
             if seen.peek().is_none_or(|&&(b, uid)| b != base || uid != place.uid) {
                 let what = format!(

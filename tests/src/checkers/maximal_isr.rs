@@ -35,9 +35,9 @@ impl MaximalIsr {
     }
 
     /// Checks that every member of the committed ISR has all committed records.
-    /// `committed` is the largest high watermark that any leader has had so far.
-    pub fn check(&self, truth: &Assignment, committed: Offset) -> Verdict {
-        for &member in &truth.isr {
+    /// `committed` is the largest high watermark that any leader has had so far. `excused` has a bad disk.
+    pub fn check(&self, truth: &Assignment, committed: Offset, excused: Option<NodeId>) -> Verdict {
+        for &member in truth.isr.iter().filter(|&&member| Some(member) != excused) {
             let end = self.ends.get(&(truth.partition, member)).copied().unwrap_or_default();
             if end < committed {
                 let what = format!(

@@ -58,6 +58,12 @@ impl Transactions {
         self.all[txn].is_acked = true;
     }
 
+    /// Returns whether a transaction is committed, or `None` if its producer has asked for that and got no answer.
+    pub fn outcome(&self, txn: usize) -> Option<bool> {
+        let txn = &self.all[txn];
+        (txn.is_acked == txn.may_commit).then_some(txn.is_acked)
+    }
+
     pub fn on_read(
         &mut self,
         partition: PartitionId,

@@ -3,10 +3,11 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use highwater_shards::mail::Durability;
+use highwater_shards::ids::PartitionId;
+use highwater_shards::mail::{Durability, LogConfig};
 
 pub use crate::config::Config;
-use crate::config::{Features, Topic};
+use crate::config::{Damage, Features, Topic};
 use crate::disk::DiskConfig;
 use crate::rng::Rng;
 
@@ -14,6 +15,10 @@ use crate::rng::Rng;
 pub const GROUPS_FROM: u64 = 1 << 32;
 /// The seed's range selects the workload. Seeds from this value up test transactions instead of consumer groups.
 pub const TRANSACTIONS_FROM: u64 = 1 << 33;
+/// Seeds from this value up damage disks. Some have transactions.
+pub const DAMAGE_FROM: u64 = 1 << 34;
+/// Seeds from this value up delete and compact records while nodes are away. Some damage disks too.
+pub const FORGETTING_FROM: u64 = 1 << 35;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -30,11 +35,13 @@ pub fn with(seed: u64, features: Features) -> Config {
     let r = &mut r;
     let small = |r: &mut Rng, range: Range<u64>| u32::try_from(r.range(range)).expect("small");
     let (us, ms) = (Duration::from_micros, Duration::from_millis);
-    let nodes = *r.pick(&[2, 3, 3, 3, 3, 4, 5]);
+    let forgets = seed >= FORGETTING_FROM;
+    let damages = seed >= DAMAGE_FROM && (!forgets || r.chance(400));
+    let nodes = (*r.pick(&[2, 3, 3, 3, 3, 4, 5])).max(if damages { 3 } else { 2 });
     let shards = (0..nodes).map(|_| *r.pick(&[1, 1, 2, 3])).collect();
     // A topic with `Durability::Replicated` may lose records if as many nodes as its minimum ISR lose
     // unflushed records at the same time. So it needs a minimum of 2, and its run has fewer crashes at a time.
-    let replicated = features.replicated && r.chance(300);
+    let replicated = features.replicated && r.chance(300) && seed < DAMAGE_FROM;
     let topic = |r: &mut Rng| {
         let replicas = if r.chance(700) { nodes.min(3) } else { 1 + r.index(nodes.min(3)) };
         let isr_min = if replicas > 1 && r.chance(700) { 2 } else { 1 };
@@ -48,7 +55,7 @@ pub fn with(seed: u64, features: Features) -> Config {
     // About as long as a leadership lease: the control planes derive their timeouts from the session.
     let session = ms(r.range(60..300));
     let mut topics: Vec<Topic> = (0..r.range(1..3)).map(|_| topic(r)).collect();
-    let transactions = seed >= TRANSACTIONS_FROM;
+    let transactions = if seed >= DAMAGE_FROM { forgets || r.chance(300) } else { seed >= TRANSACTIONS_FROM };
     if transactions {
         let (replicas, isr_min) = (nodes.min(3), small(r, 1..3));
         topics.extend([3, 2, 1].map(|partitions| Topic {
@@ -58,7 +65,7 @@ pub fn with(seed: u64, features: Features) -> Config {
             durability: Durability::Fsync,
         }));
     }
-    let groups = seed >= GROUPS_FROM && !transactions;
+    let groups = (GROUPS_FROM..TRANSACTIONS_FROM).contains(&seed);
     if groups {
         let replicas = nodes.min(3);
         let isr_min = small(&mut Rng::new(seed, "groups", 0), 1..3);
@@ -115,8 +122,69 @@ pub fn with(seed: u64, features: Features) -> Config {
         script: Vec::new(),
         crash_at: None,
         rot: false,
+        damage: None,
+        forgets,
     };
-    if (groups || transactions) && !r.chance(100) { with_few_records(config) } else { config }
+    let config = if (groups || transactions) && !r.chance(100) { with_few_records(config) } else { config };
+    let config = if damages { with_damage(config, r) } else { config };
+    if forgets { with_deletions(config) } else { config }
+}
+
+fn with_damage(mut config: Config, r: &mut Rng) -> Config {
+    for topic in &mut config.topics {
+        (topic.replicas, topic.isr_min) = (3, 2);
+    }
+    let damage = if r.chance(750) { Damage::OneNode(r.index(config.nodes)) } else { Damage::OneCopy };
+    Config { damage: Some(damage), ..config }
+}
+
+fn with_deletions(mut config: Config) -> Config {
+    // Records are deleted only once their producer has heard of them, which takes retries and `acks=all`.
+    config.features.acks_leader = false;
+    config.down[2].end = config.down[2].end.max(Duration::from_secs(4));
+    Config {
+        plain_producers: 0,
+        producers: 2,
+        batches: config.batches.max(40),
+        producer_rests: Duration::from_millis(20),
+        duration: config.duration + Duration::from_secs(6),
+        ..config
+    }
+}
+
+impl Config {
+    /// Whether shards repair their logs. Their files are then so small that a run fills several.
+    pub fn repairs(&self) -> bool {
+        self.damage.is_some() || self.forgets
+    }
+
+    /// Returns the settings of a partition's log. In a run that forgets, the topic that transactions write to has two
+    /// compacted partitions and one with a short retention.
+    pub fn log(&self, id: PartitionId) -> LogConfig {
+        if !self.repairs() {
+            return LogConfig::default();
+        }
+        let mut r = Rng::new(self.seed, "log", 0);
+        let usual = LogConfig {
+            segment_bytes: *r.pick(&[500, 5000, 100_000]),
+            retention_ms: None,
+            ..LogConfig::default()
+        };
+        if !self.forgets || id.topic.0 != self.client_topics() as u128 + 1 {
+            return usual;
+        }
+        let short = LogConfig { segment_bytes: *r.pick(&[200, 600]), segment_ms: 1000, ..usual };
+        if id.index.0 == 2 {
+            return LogConfig { retention_bytes: Some(*r.pick(&[1, 1000])), ..short };
+        }
+        LogConfig {
+            delete: false,
+            compact: true,
+            tombstone_ms: *r.pick(&[1, 300]),
+            dirty_permille: 0,
+            ..short
+        }
+    }
 }
 
 /// Reduces the ordinary produce and fetch traffic of a run that tests groups or transactions. The faults stay the same.

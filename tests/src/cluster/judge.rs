@@ -11,6 +11,7 @@ use highwater_shards::time::Instant;
 use super::node_id;
 use crate::checkers::agreement::Agreement;
 use crate::checkers::committed::{self, Committed};
+use crate::checkers::deletions::Deletions;
 use crate::checkers::leaders::Leaders;
 use crate::checkers::maximal_isr::MaximalIsr;
 use crate::checkers::revisions::Revisions;
@@ -31,7 +32,10 @@ pub struct ClusterCheckers {
     shadow: Shadow,
     /// Checks that the metadata revision in the responses on a client connection never decreases.
     revisions: Revisions,
-    committed: Committed,
+    pub(super) committed: Committed,
+    pub(super) deletions: Deletions,
+    /// The node whose disks may lose anything. It must have all committed records only when it leads.
+    pub(super) victim: Option<NodeId>,
     watermarks: Watermarks,
     maximal_isr: MaximalIsr,
     agreement: Agreement,
@@ -121,6 +125,10 @@ impl Judge for ClusterCheckers {
         known.least
     }
 
+    fn deleted(&self, partition: PartitionId) -> u64 {
+        self.deletions.asked(partition).0
+    }
+
     fn on_read(
         &mut self,
         open: &Open,
@@ -157,7 +165,7 @@ impl Judge for ClusterCheckers {
     }
 
     fn audit(&mut self, partition: PartitionId, node: usize, log: &[(u64, Uid)], end: u64) -> Verdict {
-        self.committed.audit(partition, node_id(node), log, end)?;
+        self.committed.audit(partition, node_id(node), log, self.deleted(partition)..end)?;
         order::audit(&self.shadow, partition, log)
     }
 
@@ -201,7 +209,12 @@ impl Judge for ClusterCheckers {
         let ReplicaLook { leads, log_start, high_watermark, log_end, flushed_end } = *look;
         let committed = self.watermarks.committed(partition);
         let seen = Seen { node, life, log_end, flushed_end };
-        self.truncations.on_seen(truth, committed, &seen)?;
+        let leads_now = leads == Some(truth.leader_epoch);
+        let excused = self.victim.filter(|&victim| victim != node || !leads_now);
+        if self.victim != Some(node) {
+            self.truncations.on_seen(truth, committed, &seen)?;
+        }
+        self.deletions.check(partition, node, log_start, leads_now && self.victim.is_none())?;
         self.maximal_isr.on_ends(truth, node, log_end, flushed_end);
         if let Some(epoch) = leads {
             self.leaders.on_leader(partition, epoch, node, life)?;
@@ -212,13 +225,14 @@ impl Judge for ClusterCheckers {
                 self.agreement.on_committed(partition, high_watermark, epoch);
             }
         }
-        self.maximal_isr.check(truth, self.watermarks.committed(partition))?;
+        self.maximal_isr.check(truth, self.watermarks.committed(partition), excused)?;
         let end = self.agreement.end(partition).filter(|end| *end > log_start);
         let last = end.map(|end| Offset(end.0 - 1)).map(|at| (at, epoch_of(at)));
         let has_advanced = leads.is_some() && high_watermark > committed;
         passed.retain(|before| before.node != node && !has_advanced);
         passed.push(Passed { node, life, look: *look, last });
-        last.map_or(Ok(()), |(_, epoch)| self.agreement.check(truth, node, epoch))
+        last.filter(|_| excused != Some(node))
+            .map_or(Ok(()), |(_, epoch)| self.agreement.check(truth, node, epoch))
     }
 
     fn on_truth(&mut self, truth: &Truth) -> Verdict {
@@ -231,7 +245,7 @@ impl Judge for ClusterCheckers {
                 self.truncations.on_left(*id, gone);
                 self.maximal_isr.on_left(*id, gone);
             }
-            self.maximal_isr.check(now, self.watermarks.committed(*id))?;
+            self.maximal_isr.check(now, self.watermarks.committed(*id), self.victim)?;
             let before = known.map_or(now.isr.len(), |k| k.isr.len());
             self.shrinks += u64::from(now.isr.len() < before);
             self.expansions += u64::from(now.isr.len() > before);
@@ -249,6 +263,7 @@ impl Judge for ClusterCheckers {
     fn count(&self, counts: &mut Counts) {
         counts.leaderships = self.leaders.len() as u64;
         counts.truncations = self.truncations.count;
+        counts.deletions = self.deletions.count;
         counts.shrinks = self.shrinks;
         counts.expansions = self.expansions;
         counts.follower_reads = self.follower_reads;

@@ -15,11 +15,15 @@ pub mod judge;
 pub mod plane;
 pub mod transactions;
 
+use std::time::Duration;
+
+use highwater_shards::log::journal::OnDamage;
 use highwater_shards::shard::Shard;
 
 use crate::front::{SimFront, SimWire};
 pub use crate::net::{index_of, node_id};
 use crate::node::shard_config;
+use crate::rng::Rng;
 use crate::world::{Builder, Outcome, Plan, World};
 
 /// Builds the nodes of a cluster.
@@ -36,7 +40,21 @@ impl Builder for ClusterBuilder {
     }
 
     fn build(&mut self, plan: Plan<'_, SimFront>) -> Shard<SimFront> {
-        Shard::new(shard_config(&plan), plan.front)
+        let mut config = shard_config(&plan);
+        if !plan.config.repairs() {
+            return Shard::new(config, plan.front);
+        }
+        let mut r = Rng::new(plan.config.seed, "repair config", 0);
+        let storage = &mut config.storage;
+        storage.journal.on_damage = OnDamage::Repair;
+        storage.checkpoint_bytes = storage.journal.file_bytes * *r.pick(&[1, 1, 8]);
+        storage.move_bytes = *r.pick(&[1, 1, 2000, 100_000]);
+        if plan.config.forgets && r.chance(300) {
+            // Deletions overtake a replica that catches up this slowly.
+            config.replication.catch_up_bytes_per_second = Some(u64::from(plan.config.value_max) * 100);
+        }
+        let scrub_every = r.chance(700).then(|| Duration::from_millis(r.range(300..5000)));
+        Shard::new(config, plan.front).with_repair(scrub_every)
     }
 
     fn to_look_into(machine: &Shard<SimFront>) -> Option<&Shard<SimFront>> {

@@ -33,6 +33,7 @@ pub fn assignment(image: &Image, id: PartitionId, config: &Config) -> Option<Ass
             durability: made.durability,
             isr_min: made.isr_min,
             batch_bytes_max: config.batch_bytes_max,
+            log: config.log(id),
             ..PartitionConfig::default()
         },
     })
@@ -42,7 +43,11 @@ pub fn assignment(image: &Image, id: PartitionId, config: &Config) -> Option<Ass
 /// The conversion replaces the full cluster metadata (`Image`) with the simulator's simpler form.
 pub fn translated(message: FromControl<Arc<Image>, Reply>, config: &Config) -> ToShard {
     match message {
-        FromControl::Delta { revision, view, assign, unassign } => {
+        FromControl::Delta { revision, view, mut assign, unassign } => {
+            if config.repairs() {
+                // A topic's settings do not go as low.
+                assign.iter_mut().for_each(|a| a.config.log = config.log(a.partition));
+            }
             let local = view.local_shards();
             let partitions =
                 local.filter_map(|(id, shard)| Some((id, (shard, assignment(&view, id, config)?))));

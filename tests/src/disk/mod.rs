@@ -18,6 +18,7 @@ use highwater_shards::log::disk::{
 
 use crate::rng::Rng;
 
+mod damage;
 mod folders;
 mod links;
 mod mood;
@@ -174,6 +175,7 @@ pub struct SimDisk {
     removed: BTreeMap<FileNo, (u64, Shared)>,
     checkpoint: Option<Bytes>,
     folders: Folders,
+    backup: damage::Backup,
     in_flight: BTreeMap<OpNo, InFlight>,
     /// The number of the last change to any file or folder. Changes are numbered in order.
     changes: u64,
@@ -191,6 +193,7 @@ impl SimDisk {
             removed: BTreeMap::new(),
             checkpoint: None,
             folders: Folders::default(),
+            backup: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             changes: 0,
             rng,

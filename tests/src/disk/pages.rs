@@ -156,6 +156,14 @@ impl PageFile {
         }
     }
 
+    /// Replaces the content durably.
+    pub(super) fn overwrite(&mut self, content: Vec<u8>) {
+        match &self.link {
+            Some((_, file)) => file.borrow_mut().overwrite(content.into()),
+            None => *self = Self { data: content, barrier: self.barrier, ..Self::default() },
+        }
+    }
+
     pub(super) fn flip(&mut self, at: usize, bit: usize) {
         match &self.link {
             Some((_, file)) => file.borrow_mut().flip(at / SECTOR, at % SECTOR * 8 + bit),

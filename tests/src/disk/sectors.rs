@@ -116,6 +116,12 @@ impl SectorFile {
         self.durable[at] = bytes.freeze();
     }
 
+    /// Replaces all sectors durably. A last sector that is not whole is left out.
+    pub(super) fn overwrite(&mut self, content: Bytes) {
+        self.unsynced.clear();
+        self.durable = content.chunks_exact(SECTOR).map(|sector| content.slice_ref(sector)).collect();
+    }
+
     fn visible(&self, at: usize) -> &Bytes {
         self.unsynced.get(&at).and_then(|v| v.last()).map_or(&self.durable[at], |v| &v.data)
     }

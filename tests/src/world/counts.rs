@@ -52,4 +52,10 @@ counts! {
     group_rebalances,
     transactions_committed,
     aborted_batches_skipped,
+    damages,
+    /// Segments that were written anew.
+    repairs,
+    /// Requests of elected replicas to pass the lead to a better log.
+    handovers,
+    deletions,
 }

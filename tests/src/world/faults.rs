@@ -6,7 +6,7 @@ use highwater_shards::ids::{ConnId, Offset, PartitionId, ShardId};
 
 use super::{Builder, Event, Phase, Place, World};
 use crate::checkers::Verdict;
-use crate::config::Config;
+use crate::config::{Config, Damage};
 use crate::disk::{Crash, DiskFaults};
 use crate::net::{index_of, node_id};
 use crate::plane::Plane;
@@ -43,6 +43,7 @@ pub enum Fault {
     FullDisk(usize),
     FailWrite(usize, ShardId),
     FailRead(usize, ShardId),
+    Damage(usize),
     /// A control-plane disruption, such as a controller failover or a replica move.
     Metadata(Upset),
 }
@@ -82,6 +83,7 @@ pub(super) enum Kind {
     SlowDisk,
     FullDisk,
     DiskError,
+    Damage,
     Metadata(Upset),
 }
 
@@ -118,7 +120,12 @@ fn kinds(config: &Config) -> Vec<Kind> {
         (f.isr_wide, Kind::Metadata(Upset::WidenIsr)),
         (f.stale_deltas, Kind::Metadata(Upset::StaleDelta)),
     ];
-    all.into_iter().filter(|k| k.0).map(|k| k.1).collect()
+    let damage = [Kind::Damage, Kind::Damage, Kind::Damage, Kind::Damage, Kind::Blackout, Kind::Kill];
+    all.into_iter()
+        .chain(damage.map(|kind| (config.damage.is_some(), kind)))
+        .filter(|k| k.0)
+        .map(|k| k.1)
+        .collect()
 }
 
 impl<B: Builder> World<B> {
@@ -180,6 +187,10 @@ impl<B: Builder> World<B> {
             Kind::FullDisk => Fault::FullDisk(node),
             Kind::DiskError if rng.flip() => Fault::FailWrite(node, shard),
             Kind::DiskError => Fault::FailRead(node, shard),
+            Kind::Damage => match self.config.damage {
+                Some(Damage::OneNode(victim)) => Fault::Damage(victim),
+                _ => Fault::Damage(node),
+            },
             Kind::Metadata(upset) => Fault::Metadata(upset),
         }
     }
@@ -303,6 +314,7 @@ impl<B: Builder> World<B> {
                     }
                 }
             }
+            Fault::Damage(node) => (0..=self.dice.fault.below(3)).for_each(|_| self.damage(node)),
             Fault::Metadata(upset) => {
                 match upset {
                     Upset::Operate => self.counts.moves += 1,

@@ -10,6 +10,7 @@
 
 mod conns;
 mod counts;
+mod damage;
 mod faults;
 mod links;
 mod nodes;
@@ -269,6 +270,7 @@ impl<B: Builder> World<B> {
     /// Runs until the final audit has passed or an invariant is broken.
     pub fn run(mut self) -> Outcome {
         let violation = self.run_to_the_end().err();
+        (0..self.config.nodes).for_each(|node| self.count_repairs(node));
         self.counts.events = self.trace.events();
         self.counts.batches = self.judge.shadow().len() as u64;
         self.counts.seeds_with_groups = u64::from(self.config.groups);
@@ -484,7 +486,9 @@ impl<B: Builder> World<B> {
                 let rng = Rng::new(self.config.seed, "auditor", 0);
                 self.add_client(Client::new(id, Role::Auditor(Auditor::default()), rng));
             }
-            Phase::Audit if self.clients.iter().all(Client::is_done) => self.phase = Phase::Done,
+            Phase::Audit if self.clients.iter().all(Client::is_done) && self.unrepaired().is_none() => {
+                self.phase = Phase::Done;
+            }
             Phase::Faults | Phase::Healing | Phase::Audit | Phase::Done => {}
         }
     }
@@ -494,7 +498,7 @@ impl<B: Builder> World<B> {
         let is_serving = |&node: &usize| self.ready(node).count() == usize::from(self.config.shards[node]);
         match (0..self.config.nodes).find(|node| !is_serving(node)) {
             Some(node) => Some(format!("node {} does not serve", node_id(node))),
-            None => self.plane.unrest(),
+            None => self.unrepaired().or_else(|| self.plane.unrest()),
         }
     }
 

@@ -401,7 +401,9 @@ impl<B: Builder> World<B> {
     fn node_down(&mut self, node: usize, crash: Crash, kind: Kind) {
         self.net.node_mut(node).up = false;
         self.plane.down(node);
+        self.count_repairs(node);
         self.nodes[node].end(crash, self.config.rot);
+        self.damage_while_down(node);
         for i in 0..self.places.len() {
             if let Place::Client(c) = &mut self.places[i]
                 && c.node == node

@@ -29,6 +29,7 @@ use super::transactions::{OF_CLIENT, Workload};
 use super::{index_of, node_id};
 use crate::checkers::{Verdict, broken};
 use crate::clocks;
+use crate::config::Damage;
 use crate::controls::Counts;
 use crate::controls::host::{self, Host, Settings};
 use crate::controls::oracle::{Oracle, Origin};
@@ -60,6 +61,7 @@ pub struct Planes {
     leases_asked: BTreeMap<LeaseId, (usize, u32, Instant)>,
     last_lease: u64,
     stops_before_registration: u64,
+    handovers: u64,
     groups: Groups,
     transactions: Workload,
 }
@@ -348,6 +350,7 @@ impl Plane<SimWire> for Planes {
             leases_asked: BTreeMap::new(),
             last_lease: 0,
             stops_before_registration: 0,
+            handovers: 0,
             groups: Groups::default(),
             transactions: Workload::default(),
         }
@@ -357,6 +360,9 @@ impl Plane<SimWire> for Planes {
         cx.later.push((cx.now + self.patience, Event::Tick));
         cx.later.push((cx.now + self.patience * 4, Event::Create));
         self.groups.begin(cx.config, cx);
+        if let Some(Damage::OneNode(victim)) = cx.config.damage {
+            cx.judge.victim = Some(node_id(victim));
+        }
         Ok(())
     }
 
@@ -368,7 +374,7 @@ impl Plane<SimWire> for Planes {
             placement: Placement::default(),
             // Few coordinators last for the usual 3 s while there are faults.
             first_rebalance_delay: Duration::from_millis(*cx.rng.pick(&[0, 100, 3000])),
-            feature_level: if cx.config.groups || cx.config.transactions {
+            feature_level: if cx.config.groups || cx.config.transactions || cx.config.repairs() {
                 FeatureLevel::HIGHEST
             } else {
                 FeatureLevel::FIRST
@@ -414,7 +420,11 @@ impl Plane<SimWire> for Planes {
                 return self.transactions.on_answer(number, answer, cx);
             }
             ToControl::Answer { number, answer } => ToControl::Answer { number, answer },
-            ToControl::HandOver(handovers) => ToControl::HandOver(handovers),
+            ToControl::HandOver(handovers) => {
+                cx.judge.tell(|| format!("node {} wishes {handovers:?}", node_id(node)));
+                self.handovers += handovers.len() as u64;
+                ToControl::HandOver(handovers)
+            }
             ToControl::Stopped => ToControl::Stopped,
             ToControl::Dial { .. } | ToControl::Stats { .. } => return Ok(()),
         };
@@ -563,6 +573,7 @@ impl Plane<SimWire> for Planes {
     fn count(&self, counts: &mut world::Counts) {
         counts.stops_before_registration = self.stops_before_registration;
         (counts.transactions_committed, counts.aborted_batches_skipped) = self.transactions.checker.counts();
+        counts.handovers = self.handovers;
         counts.group_commits = self.groups.commits;
         counts.group_rebalances = self.groups.rebalances;
     }

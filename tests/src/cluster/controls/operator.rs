@@ -67,18 +67,18 @@ impl Planes {
             return;
         }
         let (&id, now) = places.nth(cx.rng.index(self.truth.len())).expect("within the length");
-        let durable = now.config.durability == Durability::Fsync;
+        let may_shrink = now.config.durability == Durability::Fsync && cx.config.damage.is_none();
         let reassign = |replicas| {
             let partitions = vec![NewReplicas { index: id.index, replicas }];
             Command::Reassign(vec![ReassignTopic { topic: id.topic, partitions }])
         };
         let commands = match cx.rng.below(10) {
             0..4 => {
-                // Without fsync, a topic with fewer replicas than its minimum
-                // ISR would promise less than it was created for.
+                // Without fsync, or on a bad disk, a topic with fewer replicas than
+                // its minimum ISR would promise less than it was created for.
                 let same = now.replicas.len();
                 let most = cx.config.nodes.min(3);
-                let count = if durable { 1 + cx.rng.index(most) } else { same.min(most) };
+                let count = if may_shrink { 1 + cx.rng.index(most) } else { same.min(most) };
                 let mut nodes: Vec<NodeId> = (0..cx.config.nodes).map(node_id).collect();
                 let chosen = (0..count).map(|_| nodes.swap_remove(cx.rng.index(nodes.len())));
                 vec![reassign(Some(chosen.collect()))]

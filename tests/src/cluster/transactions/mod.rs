@@ -2,8 +2,10 @@
 //! Client requests and RPCs between nodes may be lost, or arrive long after the sender has timed out.
 //!
 //! After the faults end, each transactional id commits once more. The consumers then read every replica from its start
-//! until no transaction is open. [`crate::checkers::transactions`] audits the result.
+//! until no transaction is open. [`crate::checkers::transactions`] audits the result. In a run that forgets, records
+//! are deleted and compacted meanwhile, and [`crate::checkers::tables`] audits what is left.
 
+mod consumer;
 mod producer;
 
 use std::collections::BTreeMap;
@@ -13,18 +15,18 @@ use highwater::control::{Input, LocalId, TxnCallId};
 use highwater::metadata::image::Image;
 use highwater::metadata::request::{Reply, Request};
 use highwater::metadata::transactions::{TxnError, TxnRequest};
-use highwater_shards::batch::{HEADER_BYTES, Records, parse_header};
 use highwater_shards::ids::{Offset, PartitionId, PartitionIndex, TopicId};
-use highwater_shards::mail::{Answer, Op, ReadOut};
+use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::Instant;
-use highwater_shards::transaction::ledger::CommittedFilter;
 
+use self::consumer::Consumer;
 use self::producer::{Producer, Step};
 use super::controls::{Event, ForNode, to_host};
 use super::plane::Cx;
 use super::{index_of, node_id};
+use crate::checkers::tables::Tables;
 use crate::checkers::transactions::{NAME, Transactions};
-use crate::checkers::{Verdict, Violation, broken};
+use crate::checkers::{Verdict, broken};
 use crate::controls::host;
 
 /// Flag bit in a shard operation's id. Set if a simulated client sent the operation, clear if the control plane did.
@@ -41,7 +43,12 @@ enum Message {
 #[derive(Debug)]
 enum Role {
     Producer(Producer),
-    Consumer { node: usize, partition: PartitionId, next: Offset },
+    Consumer(Consumer),
+    /// Deletes the records of an ordinary topic that were acknowledged.
+    Deleter {
+        partition: PartitionId,
+        before: Offset,
+    },
 }
 
 #[derive(Debug)]
@@ -78,6 +85,7 @@ pub struct Workload {
     calls: BTreeMap<u64, (usize, u32, TxnCallId)>,
     last: u64,
     pub checker: Transactions,
+    tables: Tables,
 }
 
 fn input(node: usize, life: u32, input: Input) -> Event {
@@ -96,11 +104,12 @@ impl Workload {
         let mut roles: Vec<Role> =
             producers.map(|n| Role::Producer(Producer::new(n % self.groups, cx.rng.flip()))).collect();
         for &partition in self.acked.keys() {
-            roles.extend((0..cx.config.nodes).map(|node| Role::Consumer {
-                node,
-                partition,
-                next: Offset::ZERO,
-            }));
+            roles.extend((0..cx.config.nodes).map(|node| Role::Consumer(Consumer::new(node, partition))));
+        }
+        if cx.config.forgets {
+            let first = |index| PartitionId { topic: TopicId(1), index: PartitionIndex(index) };
+            let partitions = (0..cx.config.topics[0].partitions).map(first);
+            roles.extend(partitions.map(|partition| Role::Deleter { partition, before: Offset::ZERO }));
         }
         for role in roles {
             self.clients.push(Client { role, number: 0, is_waiting: false, is_done: false });
@@ -189,13 +198,28 @@ impl Workload {
                         &Vec::from_iter(self.acked.keys().copied()),
                         image,
                         &mut self.checker,
+                        cx.config.forgets.then_some(&mut self.tables),
                         cx.rng,
                     );
                 }
                 producer
                     .request(image, &mut self.checker, cx.rng, |node| cx.net.clock(index_of(node), cx.now))
             }
-            &mut Role::Consumer { node, partition, next } => {
+            Role::Deleter { partition, before } => {
+                // A request that got no answer is repeated.
+                if !client.is_waiting {
+                    *before = Offset(cx.judge.committed.acked_end(*partition, before.0));
+                }
+                cx.judge.deletions.on_asked(*partition, *before);
+                image.partition(*partition).and_then(|state| state.leader).map(|leader| {
+                    let deadline = cx.net.clock(index_of(leader), cx.now) + PATIENCE * 2;
+                    (
+                        leader,
+                        Message::Shard(*partition, Op::DeleteRecords { before: Some(*before), deadline }),
+                    )
+                })
+            }
+            &mut Role::Consumer(Consumer { node, partition, next, .. }) => {
                 let is_replica =
                     image.partition(partition).is_some_and(|p| p.replicas.contains(&node_id(node)));
                 if !is_replica && self.stage == Stage::Audit {
@@ -256,7 +280,7 @@ impl Workload {
             (Role::Producer(producer), Answer::Appended(result)) => {
                 let Step::Append(partition, _) = producer.steps[0] else { unreachable!("it has appended") };
                 producer
-                    .on_appended(partition, result.err())
+                    .on_appended(result.err())
                     .map_err(|why| broken(NAME, format!("{producer:?}: {why}")))?;
                 if let Ok(appended) = result {
                     self.acked
@@ -265,14 +289,24 @@ impl Workload {
                 }
                 rest_max /= 20;
             }
-            (Role::Consumer { partition, next, .. }, Answer::Read(Ok(read))) => {
-                *next = consume(&mut self.checker, *partition, &read)?.unwrap_or(*next);
-                if self.stage == Stage::Audit && *next >= read.high_watermark.max(self.acked[partition]) {
+            (Role::Consumer(consumer), Answer::Read(Ok(read))) => {
+                consumer.on_read(&mut self.checker, &read)?;
+                let end = read.high_watermark.max(self.acked[&consumer.partition]);
+                if self.stage == Stage::Audit
+                    && consumer.next >= end
+                    && (!cx.config.log(consumer.partition).compact
+                        || consumer.audit(&self.tables, &self.checker)?)
+                {
                     return self.finish(at, cx);
                 }
                 if !read.records.is_empty() {
                     rest_max /= 20;
                 }
+            }
+            (Role::Consumer(consumer), Answer::Read(Err(error))) => consumer.on_error(error, cx.config)?,
+            (Role::Deleter { partition, before }, Answer::Deleted(Ok(_))) => {
+                cx.judge.deletions.on_answered(*partition, *before);
+                rest_max *= 4;
             }
             _ => {}
         }
@@ -294,8 +328,8 @@ impl Workload {
         for at in 0..self.clients.len() {
             match (self.stage, &mut self.clients[at].role) {
                 (Stage::LastOffsets, Role::Producer(producer)) => producer.steps = [Step::Fetch].into(),
-                (Stage::Audit, Role::Consumer { next, .. }) => *next = Offset::ZERO,
-                (Stage::Over, Role::Producer(producer)) => {
+                (Stage::Audit, Role::Consumer(consumer)) => consumer.rewind(),
+                (Stage::Over, Role::Producer(producer)) if !cx.config.forgets => {
                     self.checker.audit(producer.group, producer.input)?;
                     continue;
                 }
@@ -306,28 +340,4 @@ impl Workload {
         }
         Ok(())
     }
-}
-
-/// Passes the records in `read` to the transaction checker.
-/// Returns the offset after the last batch, or `None` if there are no batches.
-fn consume(
-    checker: &mut Transactions,
-    partition: PartitionId,
-    read: &ReadOut,
-) -> Result<Option<Offset>, Violation> {
-    let number =
-        |bytes: Option<&[u8]>| usize::from_be_bytes(*bytes.and_then(<[u8]>::first_chunk).expect("a number"));
-    let (mut filter, mut next) = (CommittedFilter::new(&read.aborted), None);
-    for batch in &read.records {
-        let header = parse_header(batch).expect("a stored batch");
-        let (base, delivers) = (header.base().expect("a stored batch"), filter.delivers(&header));
-        for record in Records::new(&header, &batch[HEADER_BYTES..])
-            .flatten()
-            .filter(|_| !header.attributes.is_control())
-        {
-            checker.on_read(partition, base, (number(record.key), number(record.value)), delivers)?;
-        }
-        next = Some(base.plus(header.offsets()));
-    }
-    Ok(next)
 }

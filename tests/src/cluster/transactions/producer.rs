@@ -20,7 +20,8 @@ use highwater_shards::time::Instant;
 use highwater_shards::transaction::{self, Claim, Outcome};
 
 use super::Message;
-use crate::checkers::transactions::Transactions;
+use crate::checkers::tables::Tables;
+use crate::checkers::transactions::{Part, Transactions};
 use crate::rng::Rng;
 
 /// The input topic. Each committed transaction advances a consumer group's offset in partition 0 of this topic.
@@ -51,6 +52,8 @@ pub struct Producer {
     identity: Option<transaction::Producer>,
     sequences: BTreeMap<PartitionId, u32>,
     txn: usize,
+    /// The key that each batch of the transaction deletes, if any.
+    deletes: Vec<Option<Part>>,
 }
 
 impl Producer {
@@ -67,12 +70,17 @@ impl Producer {
         partitions: &[PartitionId],
         image: &Image,
         checker: &mut Transactions,
+        mut tables: Option<&mut Tables>,
         rng: &mut Rng,
     ) {
+        self.deletes.clear();
         let parts = 1 + rng.index(4);
         self.txn = checker.begin(self.group, self.input, parts);
         for part in 0..parts {
             let partition = *rng.pick(partitions);
+            self.deletes.push(
+                tables.as_mut().and_then(|tables| tables.write(partition, (self.txn, part), checker, rng)),
+            );
             self.steps.extend([Step::Add(partition), Step::Append(partition, part)]);
         }
         let slot = image.slot_of_group(&self.name()).expect("the topics exist");
@@ -125,11 +133,15 @@ impl Producer {
             Step::Append(partition, part) => {
                 let transaction::Producer { id, epoch } = self.identity?;
                 let base_sequence = Sequence(self.sequences.get(&partition).copied().unwrap_or(0));
-                let records = BatchBuilder::new()
+                let key = |(txn, part): Part| [txn.to_be_bytes(), part.to_be_bytes()].concat();
+                let mut batch = BatchBuilder::new()
                     .attributes(Attributes::OF_TRANSACTION)
                     .producer(BatchProducer { id, epoch, base_sequence })
-                    .record(-1, Some(&self.txn.to_be_bytes()), Some(&part.to_be_bytes()))
-                    .build();
+                    .record(-1, Some(&key((self.txn, part))), Some(&[]));
+                if let Some(deleted) = self.deletes[part] {
+                    batch = batch.record(-1, Some(&key(deleted)), None);
+                }
+                let records = batch.build();
                 let leader = image.partition(partition)?.leader?;
                 let append =
                     Op::Append { acks: Acks::All, deadline: clock(leader) + Duration::from_secs(2), records };
@@ -157,14 +169,11 @@ impl Producer {
         self.steps.extend((!self.bumps_epoch).then_some(Step::Init));
     }
 
-    pub fn on_appended(
-        &mut self,
-        partition: PartitionId,
-        error: Option<PartitionError>,
-    ) -> Result<(), String> {
+    pub fn on_appended(&mut self, error: Option<PartitionError>) -> Result<(), String> {
+        let Step::Append(partition, part) = self.steps[0] else { unreachable!("it has appended") };
         match error {
             None => {
-                *self.sequences.entry(partition).or_default() += 1;
+                *self.sequences.entry(partition).or_default() += 1 + u32::from(self.deletes[part].is_some());
                 self.steps.pop_front();
             }
             Some(PartitionError::InvalidProducerEpoch) => self.give_up(),
