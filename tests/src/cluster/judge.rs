@@ -208,7 +208,9 @@ impl Judge for ClusterCheckers {
         let Some(truth) = self.truth.get(&partition) else { return Ok(()) };
         let ReplicaLook { leads, log_start, high_watermark, log_end, flushed_end } = *look;
         let committed = self.watermarks.committed(partition);
-        let seen = Seen { node, life, log_end, flushed_end };
+        // The end of an empty log is its start, which may not be on disk yet.
+        let stored = if flushed_end == log_start { Offset::ZERO } else { flushed_end };
+        let seen = Seen { node, life, log_end, flushed_end: stored };
         let leads_now = leads == Some(truth.leader_epoch);
         let excused = self.victim.filter(|&victim| victim != node || !leads_now);
         if self.victim != Some(node) {

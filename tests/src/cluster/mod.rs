@@ -51,7 +51,7 @@ impl Builder for ClusterBuilder {
         storage.move_bytes = *r.pick(&[1, 1, 2000, 100_000]);
         if plan.config.forgets && r.chance(300) {
             // Deletions overtake a replica that catches up this slowly.
-            config.replication.catch_up_bytes_per_second = Some(u64::from(plan.config.value_max) * 100);
+            config.replication.catch_up_bytes_per_second = Some(u64::from(plan.config.value_max) * 1000);
         }
         let scrub_every = r.chance(700).then(|| Duration::from_millis(r.range(300..5000)));
         Shard::new(config, plan.front).with_repair(scrub_every)

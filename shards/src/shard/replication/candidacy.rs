@@ -297,6 +297,41 @@ impl Replication {
         }
     }
 
+    /// Truncates an elected replica's log at a hole, if the records from there on cannot have been committed: that takes
+    /// a second replica, and none has got so far (rule R43). Returns whether it did.
+    pub(super) fn cut_uncommitted(&mut self, replicas: &mut Replicas, slot: Slot, hole: Offset) -> bool {
+        let Some(assignment) = self.candidacies.leads.get(&slot).cloned() else { return false };
+        let answers = self.candidacies.all.get(&slot).into_iter().flat_map(|candidate| &candidate.answers);
+        let logs = answers.map(Answer::position).chain(self.standings(slot).map(|(_, log)| log));
+        let shorter = logs.filter(|log| log.log_end <= hole && !log.is_suspect).count();
+        let partition = &replicas.partitions[slot];
+        let (node, leads, end) = (partition.node(), partition.is_leader(), partition.log_end());
+        let Some(registration) = self.nodes.get(&node).map(|own| own.epoch) else { return false };
+        if shorter == 0
+            || shorter + 1 < assignment.replicas.len()
+            || assignment.config.isr_min < 2
+            || hole < partition.high_watermark()
+            || !self.may_succeed(node)
+        {
+            return false;
+        }
+        if leads {
+            // An offset is given out once in a leader epoch, so this replica asks for the next one.
+            let epochs = (assignment.leader_epoch, assignment.partition_epoch);
+            let handover = Handover::new(assignment.partition, epochs, (node, registration));
+            self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
+            let candidate = Candidate { handover: Some(handover), ..Candidate::new(Vec::new(), self.now) };
+            self.candidacies.all.insert(slot, candidate);
+            self.hand_over(slot, handover);
+        }
+        let name = replicas.named(assignment.partition);
+        tracing::warn!(
+            "{name}: dropping the offsets {hole} to {}, which are damaged and were never committed",
+            end.0 - 1
+        );
+        self.cut(replicas, slot, hole)
+    }
+
     /// Passes the lead to a whole member of the ISR, if this replica still has a hole (rule R41).
     pub(super) fn resign_if_damaged(&mut self, replicas: &Replicas, slot: Slot) {
         let Some(assignment) = self.candidacies.leads.get(&slot) else { return };

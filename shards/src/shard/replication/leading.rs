@@ -86,6 +86,8 @@ struct Sub {
     urgency: CatchUpUrgency,
     /// What the follower last said of its log, or `None` if its release says nothing.
     standing: Option<Standing>,
+    /// Whether it waits for the repair of a hole at `next`.
+    is_held: bool,
 }
 
 impl Outflow {
@@ -228,8 +230,20 @@ impl Replication {
     pub(super) fn standings(&self, slot: Slot) -> impl Iterator<Item = (Subscriber, Standing)> {
         self.subscribers.get(&slot).into_iter().flatten().filter_map(|subscriber| {
             let Side::Out(out) = &self.streams.get(&subscriber.conn)?.side else { return None };
-            Some((*subscriber, out.subs.get(&subscriber.handle)?.standing?))
+            let sub = out.subs.get(&subscriber.handle)?;
+            Some((*subscriber, Standing { log_end: sub.next, ..sub.standing? }))
         })
+    }
+
+    /// Lets the subscriptions that wait at a hole read again.
+    pub(super) fn resume_held(&mut self, replicas: &mut Replicas, slot: Slot) {
+        for (Subscriber { conn, handle, .. }, _) in self.standings(slot).collect::<Vec<_>>() {
+            if let Some(sub) = self.out(conn).and_then(|out| out.subs.get_mut(&handle)).filter(|s| s.is_held)
+            {
+                (sub.is_held, sub.is_busy) = (false, false);
+                replicas.mark(slot);
+            }
+        }
     }
 
     pub(super) fn on_subscribe(
@@ -283,6 +297,7 @@ impl Replication {
                     under_way: (0, next),
                     urgency: CatchUpUrgency::default(),
                     standing,
+                    is_held: false,
                 };
                 if let Some(out) = self.out(conn) {
                     out.subs.insert(handle, sub);
@@ -610,8 +625,15 @@ impl Replication {
         self.active.insert(conn);
         let Some(out) = self.out(conn) else { return };
         let Some(sub) = out.subs.get_mut(&handle).filter(|sub| sub.next == from) else { return };
-        sub.is_busy = false;
         let slot = sub.slot;
+        // The follower may have what another hole lacks, and only a subscriber is asked.
+        sub.is_held = sub.standing.is_some()
+            && matches!(result, Err(ReadFault::Hole { .. }))
+            && replicas.storage.damage(slot).and_then(|d| d.hole_from(from)).is_some_and(|h| h.start <= from);
+        sub.is_busy = sub.is_held;
+        if sub.is_held {
+            return self.wake_repair(replicas, slot);
+        }
         if let Some(partition) =
             replicas.partitions.get(slot).filter(|partition| from < partition.log_start())
         {

@@ -91,10 +91,14 @@ impl Replication {
         let (partition, followed) =
             (replicas.partitions.get_mut(slot)?, self.following.followed.get_mut(&slot)?);
         let (ends, log_start) = (partition.ends(), replicas.storage.flushed_start(slot));
+        let mut flushed_end = ends.flushed;
         if log_start < partition.log_start() {
             self.after_flush.insert((replicas.storage.last_marker(), slot));
+            // An emptied log has only its new start to show for its end.
+            if flushed_end == partition.log_start() {
+                flushed_end = log_start;
+            }
         }
-        let mut flushed_end = ends.flushed;
         // Behind the start of the epoch, a record shows that the log has joined it (rule R36).
         if followed.epoch_start == Some(flushed_end)
             && flushed_end > Offset::ZERO

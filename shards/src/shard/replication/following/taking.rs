@@ -323,7 +323,7 @@ impl Replication {
     }
 
     /// Truncates the log to `end`. Returns whether the journal accepted the truncation.
-    pub(super) fn cut(&mut self, replicas: &mut Replicas, slot: Slot, end: Offset) -> bool {
+    pub(in super::super) fn cut(&mut self, replicas: &mut Replicas, slot: Slot, end: Offset) -> bool {
         if replicas.storage.truncate(self.now, slot, end).is_err() {
             return false;
         }

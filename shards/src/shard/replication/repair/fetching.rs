@@ -130,6 +130,10 @@ impl Replication {
         let job = self.repairs.job.as_mut().expect("the caller found it");
         let (slot, Asking { range, hears_all, resumes, .. }) =
             (job.slot, job.asking.take().expect("it asked"));
+        if hears_all && self.cut_uncommitted(replicas, slot, range.start) {
+            return replicas.storage.cancel_rewrite();
+        }
+        let job = self.repairs.job.as_mut().expect("the caller found it");
         let partition = &replicas.partitions[slot];
         let is_start_unknown = replicas.storage.damage(slot).is_some_and(|damage| damage.is_start_unknown);
         let repair = self.repairs.all.get_mut(&slot);

@@ -145,6 +145,7 @@ impl Replication {
         if was_damaged {
             // Followers that lack the same range try again.
             self.tell_all_terms(replicas, slot);
+            self.resume_held(replicas, slot);
             self.decide(replicas, slot);
         }
     }
