@@ -1,11 +1,13 @@
 //! Fuzzes the decoder of checkpoint files.
 
+use std::collections::BTreeMap;
+
 use highwater_shards::ids::{
     LeaderEpoch, Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, Sequence, ShardId, TopicId,
 };
 use highwater_shards::log::Lsn;
 use highwater_shards::log::checkpoint::{
-    Checkpoint, LogState, ProducedBatch, ProducerState, Resume, Superseded,
+    Checkpoint, Damage, Encoder, LogState, ProducedBatch, ProducerState, Resume, Superseded,
 };
 use highwater_shards::log::disk::FileNo;
 use highwater_shards::log::journal::LogPosition;
@@ -17,7 +19,7 @@ use crate::target::{Target, hold, put_crc, u32_at};
 const HEADER_BYTES: usize = 32;
 const TRAILER_BYTES: usize = 36;
 
-/// Fuzzes [`Checkpoint::parse`], which decodes epochs and producers too.
+/// Fuzzes [`Checkpoint::parse_with_damage`], which decodes epochs and producers too.
 pub struct Parsed;
 
 fn log(index: u32, segments: u64, producers: u64) -> LogState {
@@ -60,6 +62,21 @@ fn log(index: u32, segments: u64, producers: u64) -> LogState {
     }
 }
 
+fn encode((checkpoint, damaged): &(Checkpoint, BTreeMap<PartitionId, Damage>)) -> Vec<u8> {
+    let mut encoder = Encoder::new(checkpoint.shard, checkpoint.journal, checkpoint.incarnation);
+    checkpoint.logs.iter().for_each(|log| encoder.log(log));
+    damaged.iter().for_each(|(&partition, damage)| encoder.damage(partition, damage));
+    encoder.finish(checkpoint.resume).concat()
+}
+
+fn damage(index: u32) -> (PartitionId, Damage) {
+    let mut damage = Damage::default();
+    damage.holes = (0..u64::from(index)).map(|i| Offset(10 + i * 500)..Offset(10 + i * 700)).collect();
+    damage.derived_end = (index > 1).then_some(Offset(510));
+    (damage.is_tail_suspect, damage.is_start_unknown) = (index == 0, index == 3);
+    (log(index, 0, 0).partition, damage)
+}
+
 impl Target for Parsed {
     fn name(&self) -> &'static str {
         "checkpoint"
@@ -67,9 +84,10 @@ impl Target for Parsed {
 
     fn generate(&self) -> Vec<(&'static str, Vec<u8>)> {
         let end = LogPosition { file: FileNo(9), position: 81_920 };
-        let make = |resume, logs| {
-            Checkpoint { shard: ShardId(3), journal: 0xfeed, incarnation: 4, resume, logs }.encode().concat()
-        };
+        let of =
+            |resume, logs| Checkpoint { shard: ShardId(3), journal: 0xfeed, incarnation: 4, resume, logs };
+        let make = |resume, logs| of(resume, logs).encode().concat();
+        let damaged = of(Resume::Clean { end, sequence: 402 }, vec![log(0, 1, 0), log(3, 2, 0)]);
         vec![
             ("empty", make(Resume::From { file: FileNo(7), sequence: 5 }, Vec::new())),
             ("clean", make(Resume::Clean { end, sequence: 402 }, vec![log(1, 2, 0), log(2, 1, 0)])),
@@ -81,6 +99,7 @@ impl Target for Parsed {
                 "logs",
                 make(Resume::From { file: FileNo(7), sequence: 5 }, (0..20).map(|i| log(i, 1, 0)).collect()),
             ),
+            ("damaged", encode(&(damaged, [0, 3].map(damage).into()))),
         ]
     }
 
@@ -103,18 +122,20 @@ impl Target for Parsed {
     }
 
     fn damaged(&self, _rng: &mut Rng, good: &[u8], bytes: &[u8]) -> Result<(), String> {
-        match Checkpoint::parse(bytes) {
-            Ok(read) => hold(Checkpoint::parse(good).as_ref() == Ok(&read), || format!("passed: {read:?}")),
+        match Checkpoint::parse_with_damage(bytes) {
+            Ok(read) => hold(Checkpoint::parse_with_damage(good).as_ref() == Ok(&read), || {
+                format!("passed: {read:?}")
+            }),
             Err(_) => hold(good != bytes, || "a good checkpoint was refused".to_owned()),
         }
     }
 
     fn hostile(&self, _rng: &mut Rng, bytes: &[u8]) -> Result<(), String> {
-        let Ok(read) = Checkpoint::parse(bytes) else { return Ok(()) };
+        let Ok(read) = Checkpoint::parse_with_damage(bytes) else { return Ok(()) };
         // The bytes may have the logs in another order than the encoder
         // writes, so the content is compared and not the bytes.
-        let written = read.encode().concat();
-        hold(written.len() == bytes.len() && Checkpoint::parse(&written) == Ok(read), || {
+        let written = encode(&read);
+        hold(written.len() == bytes.len() && Checkpoint::parse_with_damage(&written) == Ok(read), || {
             "what was read is not what would be written".to_owned()
         })
     }

@@ -12,7 +12,7 @@ use highwater_shards::log::checkpoint::Resume;
 use highwater_shards::log::disk::{DiskEvent, DiskOp, FileName, FileNo, SECTOR};
 use highwater_shards::log::inspect::JournalFile;
 use highwater_shards::log::journal::{Journal, JournalConfig, JournalEvent, JournalStart, OnDamage, Urgency};
-use highwater_shards::log::{FatalReason, Lsn, Note};
+use highwater_shards::log::{FatalReason, Lsn, Mark, Note};
 use highwater_shards::time::Instant;
 use highwater_sim::rng::Rng;
 
@@ -25,6 +25,7 @@ const OPS_MAX: usize = 2_000;
 const ENTRY_HEADER_BYTES: usize = 32;
 const NOTE_BYTES: usize = ENTRY_HEADER_BYTES + 8;
 const CHUNK_HEADER_BYTES: usize = 64;
+const ON_DAMAGE: [OnDamage; 3] = [OnDamage::Refuse, OnDamage::Truncate, OnDamage::Repair];
 
 /// Fuzzes recovery, with and without a checkpoint.
 pub struct Recovered;
@@ -46,13 +47,20 @@ type Files = BTreeMap<FileNo, Vec<u8>>;
 enum Entry {
     Batch { partition: PartitionId, base: Offset, lsn: Lsn, bytes: Bytes },
     Note { partition: PartitionId, note: Note, lsn: Lsn },
+    Mark { partition: PartitionId, mark: Mark, lsn: Lsn },
 }
 
 impl Entry {
     fn lsn(&self) -> Lsn {
         match self {
-            Self::Batch { lsn, .. } | Self::Note { lsn, .. } => *lsn,
+            Self::Batch { lsn, .. } | Self::Note { lsn, .. } | Self::Mark { lsn, .. } => *lsn,
         }
+    }
+
+    fn partition(&self) -> PartitionId {
+        let (Self::Batch { partition, .. } | Self::Note { partition, .. } | Self::Mark { partition, .. }) =
+            self;
+        *partition
     }
 }
 
@@ -110,7 +118,8 @@ fn settle(journal: &mut Journal, files: &mut Files) {
 /// - `lives` is the number of times that the journal is opened.
 /// - `appends` is the number of batches to append each time.
 /// - `released` says whether old files are freed for reuse during the writing.
-fn make(id: u64, lives: u64, appends: u64, released: bool) -> Vec<u8> {
+/// - `marked` says whether a mark precedes each batch.
+fn make(id: u64, lives: u64, appends: u64, released: bool, marked: bool) -> Vec<u8> {
     let mut files = Files::new();
     let mut base = 0;
     for life in 0..lives {
@@ -121,6 +130,13 @@ fn make(id: u64, lives: u64, appends: u64, released: bool) -> Vec<u8> {
             let value: Vec<u8> = (0..(i * 531) % 2_500).map(|at| (at + i + life) as u8).collect();
             let batch = BatchBuilder::new().record(5, None, Some(&value)).build();
             let epoch = LeaderEpoch(life as u32);
+            if marked {
+                // This is how a high watermark and a joined epoch are stored.
+                let end = Offset(if i % 2 == 0 { 2 << 62 | base } else { 3 << 62 | life });
+                journal
+                    .note(Instant::ZERO, partition, Note::Truncated { end }, Urgency::Lazy)
+                    .expect("there is room");
+            }
             let placed = journal.append(Instant::ZERO, partition, Offset(base), epoch, &batch, Urgency::Sync);
             let placed = placed.expect("there is room");
             base += 1;
@@ -164,14 +180,17 @@ fn split(first: u64, bytes: &[u8]) -> Files {
     files
 }
 
+#[derive(Default)]
 struct Outcome {
     entries: Vec<Entry>,
+    /// The fields of each [`JournalEvent::Lost`].
+    losses: Vec<(Option<PartitionId>, Lsn)>,
     fatal: Option<FatalReason>,
 }
 
 fn recover(files: &mut Files, start: JournalStart, on_damage: OnDamage) -> Result<Outcome, String> {
     let mut journal = Journal::new(config(0, on_damage), start);
-    let mut entries = Vec::new();
+    let (mut entries, mut losses) = (Vec::new(), Vec::new());
     for _ in 0..OPS_MAX {
         while let Some(event) = journal.poll_event() {
             match event {
@@ -184,11 +203,20 @@ fn recover(files: &mut Files, start: JournalStart, on_damage: OnDamage) -> Resul
                 JournalEvent::ReplayedNote { partition, note, lsn } => {
                     entries.push(Entry::Note { partition, note, lsn });
                 }
+                JournalEvent::ReplayedMark { partition, mark, lsn } => {
+                    entries.push(Entry::Mark { partition, mark, lsn });
+                }
+                JournalEvent::Lost { partition, upto } if on_damage == OnDamage::Repair => {
+                    losses.push((partition, upto));
+                }
+                JournalEvent::CheckpointOutdated if on_damage == OnDamage::Repair && entries.is_empty() => {
+                    return Ok(Outcome::default());
+                }
                 JournalEvent::Recovered(_) => {
-                    return Ok(Outcome { entries, fatal: None });
+                    return Ok(Outcome { entries, losses, fatal: None });
                 }
                 JournalEvent::Fatal(reason) => {
-                    return Ok(Outcome { entries, fatal: Some(reason) });
+                    return Ok(Outcome { entries, losses, fatal: Some(reason) });
                 }
                 other => return Err(format!("recovery says {other:?}")),
             }
@@ -230,9 +258,10 @@ impl Target for Recovered {
 
     fn generate(&self) -> Vec<(&'static str, Vec<u8>)> {
         vec![
-            ("one-life", make(11, 1, 9, false)),
-            ("three-lives", make(12, 3, 8, false)),
-            ("released", make(13, 2, 24, true)),
+            ("one-life", make(11, 1, 9, false, false)),
+            ("three-lives", make(12, 3, 8, false, false)),
+            ("released", make(13, 2, 24, true, false)),
+            ("marks", make(11, 2, 13, false, true)),
         ]
     }
 
@@ -268,21 +297,24 @@ impl Target for Recovered {
             // Without a checkpoint, recovery does not know which journal to expect, so another journal is valid too.
             return Ok(());
         }
-        let on_damage = if rng.flip() { OnDamage::Refuse } else { OnDamage::Truncate };
+        let on_damage = *rng.pick(&ON_DAMAGE);
         let first = first_no(good)?;
         let before = recover(&mut split(first, good), start, OnDamage::Refuse)?;
         let after = recover(&mut split(first, bytes), start, on_damage)?;
         hold(before.fatal.is_none(), || format!("the corpus is no good: {:?}", before.fatal))?;
         // Only entries that were written may be replayed, and in their order. Entries may only be missing at the end,
-        // or before a file if the headers of earlier files are damaged.
+        // before a file if the headers of earlier files are damaged, or if their loss is reported.
         let mut known = before.entries.iter();
         for entry in &after.entries {
             hold(known.any(|k| k == entry), || format!("replayed: {entry:?}"))?;
         }
         let gap = after.entries.windows(2).find(|pair| {
             let (a, b) = (pair[0].lsn(), pair[1].lsn());
-            let next = before.entries.iter().find(|entry| entry.lsn() > a).map(Entry::lsn);
-            next != Some(b)
+            before.entries.iter().filter(|entry| a < entry.lsn() && entry.lsn() < b).any(|entry| {
+                !after.losses.iter().any(|&(partition, upto)| {
+                    (entry.lsn()..b).contains(&upto) && partition.is_none_or(|of| of == entry.partition())
+                })
+            })
         });
         hold(gap.is_none(), || format!("entries are missing in between: {gap:?}"))?;
         // Recovery cannot notice that the last chunk is missing: what is in its place may be what a
@@ -307,7 +339,7 @@ impl Target for Recovered {
             };
             JournalStart::At { resume, journal: 11 + rng.below(3), incarnation: rng.below(5) }
         };
-        let on_damage = if rng.flip() { OnDamage::Refuse } else { OnDamage::Truncate };
+        let on_damage = *rng.pick(&ON_DAMAGE);
         let outcome = recover(&mut split(first, bytes), start, on_damage)?;
         let ascends = outcome.entries.windows(2).all(|pair| pair[0].lsn() < pair[1].lsn());
         hold(ascends, || "entries are not replayed in their order".to_owned())

@@ -282,3 +282,77 @@ fn hostile_records_under_right_crcs_are_refused_without_allocating_for_them() {
         );
     }
 }
+
+fn damage() -> Damage {
+    let holes = vec![Offset(1_010)..Offset(1_300), Offset(2_000)..Offset(2_000)];
+    Damage { holes, derived_end: Some(Offset(1_010)), is_tail_suspect: true, is_start_unknown: false }
+}
+
+/// Returns the bytes of a checkpoint of two logs, the first of which has `damage`.
+fn damaged(damage: &Damage) -> Vec<u8> {
+    let mut encoder = Encoder::new(ShardId(3), 0xfeed, 4);
+    encoder.log(&log(1));
+    encoder.damage(log(1).partition, damage);
+    encoder.log(&log(2));
+    encoder.finish(small().resume).concat()
+}
+
+#[test]
+fn a_checkpoint_that_names_damage_has_these_bytes_in_format_5() {
+    let hex: String = damaged(&damage()).iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(hex, GOLDEN_DAMAGED);
+}
+
+const GOLDEN_DAMAGED: &str = "\
+    48574350968691590000000500000003000000000000feed0000000000000004ab1d342f000000420000007000000000\
+    000000000000000001a0c21e142803f2079eb70586bf050001e807a8b7050280c6868f0180a0abfef962b090abfef962\
+    0203e8070698e9040000c01a2abc0000002000000070000000000000000000000000818080801005f20702f207a202bc\
+    050028cd0af8000000420000007000000000000000000000000002a0c21e142803f2079eb70586bf050001e807a8b705\
+    0280c6868f0180a0abfef962b090abfef9620203e8070698e9040000a287c9ac00000003000000010000000000000011\
+    0000000000000000000000000007a121";
+
+#[test]
+fn checkpoints_without_damage_keep_the_bytes_of_formats_3_and_4() {
+    let mut adopted = log(1);
+    adopted.segments[0].generation = crate::log::disk::ADOPTED | 7;
+    let transactional = LogState { ledger: Some(Box::default()), ..log(1) };
+    // The trailer's CRC depends on all bytes before it.
+    let sums = [adopted, transactional].map(|log| {
+        let bytes = bytes(&Checkpoint { logs: vec![log], ..small() });
+        (bytes[11], bytes.len(), u32::from_be_bytes(*bytes[bytes.len() - 36..].first_chunk().unwrap()))
+    });
+    assert_eq!(sums, [(3, 146, 0x8b9a_f040), (4, 147, 0xdca0_1ef7)]);
+}
+
+#[test]
+fn damage_survives_its_bytes_and_no_flip_in_them_passes() {
+    let other = Damage { is_start_unknown: true, ..Damage::default() };
+    for damage in [damage(), other] {
+        let good = damaged(&damage);
+        let expected =
+            (Checkpoint { logs: vec![log(1), log(2)], ..small() }, [(log(1).partition, damage)].into());
+        assert_eq!(Checkpoint::parse_with_damage(&good), Ok(expected));
+        for bit in 0..8 * good.len() {
+            let mut bad = good.clone();
+            bad[bit / 8] ^= 1 << (bit % 8);
+            assert!(Checkpoint::parse_with_damage(&bad).is_err(), "bit {bit}");
+        }
+    }
+}
+
+#[test]
+fn hostile_records_of_damage_are_refused() {
+    for (fields, why) in [
+        (&[8, 0][..], "the record of a damaged log has unknown fields"),
+        (&[0, 0, 0], "the record of a damaged log has unknown fields"),
+        (&[0, 0xff, 0xff, 0xff, 0xff, 0x0f], "a list is longer than its record"),
+        (&[0, 0], "the version does not match the content of the logs"),
+    ] {
+        let body = [&[1; 16][..], &[0x80, 0x80, 0x80, 0x80, 0x10], fields].concat();
+        let read = Checkpoint::parse(&with_record(&body));
+        assert!(
+            matches!(read, Err(BadCheckpoint::Value { what, .. }) if what == why),
+            "{fields:?}: {read:?}"
+        );
+    }
+}

@@ -2,6 +2,8 @@
 //! module does no I/O.
 
 mod rewrite;
+#[cfg(test)]
+mod tests;
 mod walk;
 
 pub(super) use rewrite::{Next, Rewrite};

@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use super::*;
 use crate::ids::RegistrationEpoch;
+use crate::log::journal::OnDamage;
 use crate::mail::{IsrChange, IsrRefusal, PeerNode};
+use crate::repair::Handover;
+use crate::stream::{FromFollower, FromLeader, Messages};
 
 pub(super) const A: NodeId = NodeId(1);
 pub(super) const B: NodeId = NodeId(2);
@@ -44,6 +47,13 @@ pub(super) struct Cluster {
     pub stuck: BTreeSet<NodeId>,
     /// The ISR proposals that are neither committed nor refused, each with the leader that made it.
     pub isr_proposals: Vec<(NodeId, IsrChange)>,
+    /// The requests to pass a lead on that are not answered yet.
+    pub handovers: Vec<Handover>,
+    /// Nodes that start as a release that repairs. The others must get none of its messages.
+    pub repairing: BTreeSet<NodeId>,
+    pub scrub_every: Option<Duration>,
+    /// When a node was last killed, so that time does not go back while none runs.
+    killed: Instant,
     assigned: BTreeMap<u32, Assignment>,
     conns: u64,
     pub frames: u64,
@@ -70,6 +80,10 @@ impl Cluster {
             cut_off: BTreeSet::new(),
             stuck: BTreeSet::new(),
             isr_proposals: vec![],
+            handovers: vec![],
+            repairing: BTreeSet::new(),
+            scrub_every: None,
+            killed: Instant::from_nanos(1),
             assigned: BTreeMap::new(),
             conns: 0,
             frames: 0,
@@ -86,15 +100,28 @@ impl Cluster {
     }
 
     pub fn start(&mut self, at: At, files: BTreeMap<FileName, Vec<u8>>) {
-        let now = self.now();
-        let mut rig = Rig::of(at.0, at.1, files, self.tail_bytes_max, self.replication);
-        rig.now = now;
+        let mut config = Rig::config(at.0, at.1, self.tail_bytes_max, self.replication);
+        let shard = if self.repairing.contains(&at.0) {
+            // A few records fill a journal file.
+            config.storage.journal = JournalConfig {
+                file_bytes: 64 * 1024,
+                batch_bytes_max: 16 * 1024,
+                chunk_bytes_max: 8 * 1024,
+                on_damage: OnDamage::Repair,
+                ..config.storage.journal
+            };
+            config.storage.cleaner.batch_bytes_max = config.storage.journal.batch_bytes_max;
+            Shard::new(config, Echo { is_ready: true }).with_repair(self.scrub_every)
+        } else {
+            Shard::new(config, Echo { is_ready: true })
+        };
+        let mut rig = Rig::of(shard, files, self.now());
         rig.run_disk();
         self.rigs.insert(at, rig);
     }
 
     pub fn now(&self) -> Instant {
-        self.rigs.values().map(|rig| rig.now).max().unwrap_or(Instant::from_nanos(1))
+        self.rigs.values().map(|rig| rig.now).max().unwrap_or(self.killed)
     }
 
     pub fn rig(&mut self, node: NodeId) -> &mut Rig {
@@ -240,6 +267,7 @@ impl Cluster {
             Output::Control(ToControl::AlterIsr { changes }) => {
                 self.isr_proposals.extend(changes.into_iter().map(|change| (at.0, change)));
             }
+            Output::Control(ToControl::HandOver(handovers)) => self.handovers.extend(handovers),
             Output::Send { conn, parts } => {
                 let bytes = Bytes::from(parts.concat());
                 let (prefix, _) = bytes.split_first_chunk::<4>().expect("a frame has a prefix");
@@ -307,6 +335,11 @@ impl Cluster {
                 continue;
             }
             if let Some(frame) = wire.queues[side].pop_front() {
+                let is_plain = || match side {
+                    0 => Messages::<FromLeader>::new(&frame).all(|message| message.is_ok()),
+                    _ => Messages::<FromFollower>::new(&frame).all(|message| message.is_ok()),
+                };
+                assert!(self.repairing.contains(&to.0) || is_plain(), "{} cannot read {frame:?}", to.0);
                 if let Some(rig) = self.rigs.get_mut(&to) {
                     rig.handle(Input::Peer(PeerInput::Frame { conn, frame }));
                 }
@@ -336,6 +369,7 @@ impl Cluster {
     /// Simulates a crash of the node. Returns its files as they survive the crash, without unflushed data.
     pub fn kill(&mut self, node: NodeId) -> BTreeMap<FileName, Vec<u8>> {
         let rig = self.rigs.remove(&on(node)).expect("it runs");
+        self.killed = rig.now;
         self.break_streams(node);
         rig.files
     }

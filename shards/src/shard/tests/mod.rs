@@ -3,15 +3,21 @@
 
 mod catching_up;
 mod cluster;
+mod comparing;
 mod elections;
+mod harm;
 mod in_sync;
 mod lookups;
+mod losses;
 mod observation;
 mod overload;
 mod producers;
 mod random;
+mod repair;
+mod skipping;
 mod streams;
 mod transactions;
+mod world;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -101,16 +107,16 @@ impl Rig {
     }
 
     fn over(files: BTreeMap<FileName, Vec<u8>>, tail_bytes_max: u64) -> Self {
-        Self::of(NODE, ShardId(0), files, tail_bytes_max, ReplicationConfig::default())
+        let config = Self::config(NODE, ShardId(0), tail_bytes_max, ReplicationConfig::default());
+        Self::of(Shard::new(config, Echo { is_ready: true }), files, Instant::from_nanos(1))
     }
 
-    fn of(
+    fn config(
         node: NodeId,
         shard: ShardId,
-        files: BTreeMap<FileName, Vec<u8>>,
         tail_bytes_max: u64,
         replication: ReplicationConfig,
-    ) -> Self {
+    ) -> ShardConfig {
         let journal = JournalConfig {
             file_bytes: 1024 * 1024,
             batch_bytes_max: 512 * 1024,
@@ -118,7 +124,7 @@ impl Rig {
             flush_interval: Duration::from_millis(10),
             ..JournalConfig::new(shard, 1)
         };
-        let config = ShardConfig {
+        ShardConfig {
             node,
             shard,
             storage: StorageConfig {
@@ -131,10 +137,13 @@ impl Rig {
             in_flight_max: 4,
             remote_ops_max: 4,
             replication,
-        };
+        }
+    }
+
+    fn of(shard: Shard<Echo>, files: BTreeMap<FileName, Vec<u8>>, now: Instant) -> Self {
         let mut rig = Self {
-            shard: Shard::new(config, Echo { is_ready: true }),
-            now: Instant::from_nanos(1),
+            shard,
+            now,
             files,
             slow: VecDeque::new(),
             answers: vec![],

@@ -11,7 +11,7 @@ use crate::transaction::Outcome::{self, Abort, Commit};
 use crate::transaction::ledger::CommittedFilter;
 use crate::transaction::{Claim, Ending, Producer, Stamp, Write};
 
-const P: Producer = Producer { id: ProducerId(1), epoch: ProducerEpoch(0) };
+pub(super) const P: Producer = Producer { id: ProducerId(1), epoch: ProducerEpoch(0) };
 const Q: Producer = Producer { id: ProducerId(2), ..P };
 const BUMPED: Producer = Producer { epoch: ProducerEpoch(1), ..P };
 
@@ -52,7 +52,7 @@ impl Rig {
         numbers.len()
     }
 
-    fn send(&mut self, producer: Producer, sequence: u32, record: &str) {
+    pub(super) fn send(&mut self, producer: Producer, sequence: u32, record: &str) {
         let token = self.offer(producer, sequence, record);
         self.verify(Ok(stamp(1, token)));
         assert!(self.base(token).is_some());
@@ -65,7 +65,7 @@ impl Rig {
         self.error(token)
     }
 
-    fn end(&mut self, producer: Producer, outcome: Outcome) -> Ending {
+    pub(super) fn end(&mut self, producer: Producer, outcome: Outcome) -> Ending {
         let ending = Ending::Decided(producer, outcome, stamp(1, self.tokens + 1));
         assert_eq!(self.mark(self.replica().leads().unwrap(), ending), None);
         ending

@@ -1,6 +1,7 @@
 mod bytes;
 mod draining;
 mod elections;
+mod handovers;
 mod isr;
 mod nodes;
 mod random;
@@ -25,6 +26,12 @@ fn register(node: NodeId, incarnation: u64) -> Command {
         client: Endpoint { host: "127.0.0.1".into(), port: 9092 },
         ..RegisterNode::default()
     })
+}
+
+/// Like [`register`], for a node of this release.
+fn upgraded(node: NodeId, incarnation: u64) -> Command {
+    let Command::RegisterNode(new) = register(node, incarnation) else { unreachable!() };
+    Command::RegisterNode(RegisterNode { feature_level: FeatureLevel::HIGHEST, ..new })
 }
 
 fn new_topic(id: u128, name: &str, partitions: usize) -> CreateTopic {

@@ -1,5 +1,6 @@
 //! Checks with random commands that every node gets the same image, and that partitions keep their invariants.
 
+use highwater_shards::repair::Handover;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
@@ -91,8 +92,19 @@ impl Random {
         Command::AlterIsr(AlterIsr { node: sender, epoch: epoch(sender), topics })
     }
 
+    /// Returns a request for any node. Most name the current epochs.
+    fn hand_over(&mut self, image: &Image) -> Command {
+        let (id, to) =
+            (PartitionId { topic: self.topic_id(), index: PartitionIndex(self.below(2)) }, self.node());
+        let state = image.partition(id).filter(|_| self.below(8) > 0).cloned().unwrap_or_default();
+        let epoch =
+            image.nodes.get(&to).filter(|_| self.below(8) > 0).map(|info| info.epoch).unwrap_or_default();
+        Command::HandOver(vec![Handover::new(id, (state.leader_epoch, state.partition_epoch), (to, epoch))])
+    }
+
     fn command(&mut self, image: &Image) -> Command {
-        match self.below(20) {
+        match self.below(22) {
+            20 | 21 => self.hand_over(image),
             7 | 14 | 15 => {
                 let node = self.node();
                 // Most proposals name the current registration.
@@ -147,7 +159,7 @@ impl Random {
             }
             0 => {
                 let node = self.node();
-                let Command::RegisterNode(new) = register(node, u64::from(self.below(100))) else {
+                let Command::RegisterNode(new) = upgraded(node, u64::from(self.below(100))) else {
                     unreachable!()
                 };
                 let known = image.nodes.get(&node).map(|info| info.epoch);
@@ -268,7 +280,7 @@ fn check_step(
 
 #[test]
 fn random_entries_give_one_image_and_deltas_name_exactly_what_changed() {
-    let (mut changes_seen, mut elections) = (0, 0);
+    let (mut changes_seen, mut elections, mut handovers) = (0, 0, 0);
     for seed in 0..200 {
         let mut random = Random(Xoshiro256PlusPlus::seed_from_u64(seed));
         let (mut first, mut second) = (Image::default(), Image::default());
@@ -278,7 +290,7 @@ fn random_entries_give_one_image_and_deltas_name_exactly_what_changed() {
                 1 => (0..4)
                     .flat_map(|node| {
                         let (node, epoch) = (NodeId(node), RegistrationEpoch(1));
-                        [register(node, 1), Command::UnfenceNode { node, epoch }]
+                        [upgraded(node, 1), Command::UnfenceNode { node, epoch }]
                     })
                     .collect(),
                 _ => (0..random.below(4)).map(|_| random.command(&first)).collect(),
@@ -291,6 +303,10 @@ fn random_entries_give_one_image_and_deltas_name_exactly_what_changed() {
             assert_eq!(second.apply(Revision(revision), &stored), (delta.clone(), outcomes.clone()));
             assert_eq!(first, second, "seed {seed}");
             assert_eq!(outcomes.len(), entry.commands.len());
+            let is_granted = |(command, outcome): &(&Command, &Outcome)| {
+                matches!(command, Command::HandOver(_)) && **outcome == Outcome::Elected(vec![Ok(())])
+            };
+            handovers += entry.commands.iter().zip(&outcomes).filter(is_granted).count();
 
             let (before, after) = (all_partitions(&old), all_partitions(&first));
             assert_eq!(first.partition_count(), after.len());
@@ -333,7 +349,7 @@ fn random_entries_give_one_image_and_deltas_name_exactly_what_changed() {
         }
     }
     assert!(
-        changes_seen > 5000 && elections > 2000,
-        "they do something: {changes_seen} changes, {elections} elections"
+        changes_seen > 5000 && elections > 2000 && handovers > 50,
+        "they do something: {changes_seen} changes, {elections} elections, {handovers} handovers"
     );
 }

@@ -6,3 +6,4 @@ mod random;
 mod recovery;
 mod rig;
 mod running;
+mod salvage;

@@ -1,0 +1,246 @@
+//! Tests of elections after a crash, in which replicas compare their logs.
+
+use super::cluster::*;
+use super::harm::*;
+use super::world::*;
+use super::*;
+use crate::repair::RepairState;
+
+/// Returns a cluster that is down, with A and B in the ELR. A has lost the last two of ten records, and cannot tell.
+fn with_a_short_log() -> World {
+    let mut world = World::new(Kept::Journal, 10);
+    world.crash(&[C, B, A]);
+    world.harm_journal(A, &numbered(8), Harm::Zeroed);
+    world
+}
+
+fn leads(world: &World, node: NodeId) -> bool {
+    world.replica(node, 0).is_leader()
+}
+
+#[test]
+fn a_damaged_journal_on_the_node_that_is_elected_after_a_kill_of_all_costs_no_record() {
+    for harm in HARMS.into_iter().chain([Harm::Chunk]) {
+        for (at, has_checkpoint) in [(3, false), (20, true), (37, false), (39, true)] {
+            println!("{harm:?} at {at}");
+            let mut world = World::new(Kept::Journal, 18);
+            world.verify(if has_checkpoint { &ALL } else { &[] });
+            world.write_numbered(18..40);
+            world.crash(&[C, B, A]);
+            world.harm_journal(A, &numbered(at), harm);
+            world.start_up(&ALL);
+            world.pass(3 * SECOND);
+            world.write("more");
+            assert_eq!([B, C].map(|node| world.stats(node).truncations), [0, 0]);
+            world.assert_whole();
+        }
+    }
+}
+
+#[test]
+fn an_older_copy_of_any_files_on_the_elected_node_costs_no_record() {
+    let kinds: [fn(&FileName) -> bool; 5] = [
+        |_| true,
+        |_| false,
+        |file| matches!(file, FileName::Journal(_)),
+        |file| matches!(file, FileName::Segment(_)),
+        |file| *file == FileName::Checkpoint,
+    ];
+    for (kind, is_old) in kinds.into_iter().enumerate() {
+        for end in [18, 80] {
+            println!("kind {kind}, {end} records");
+            let mut world = World::new(Kept::Segments, 15);
+            world.verify(&ALL);
+            let old = world.files(A).clone();
+            // With many records, the journal recycles the file that the old checkpoint names.
+            for number in 15..end {
+                world.write(&numbered(number));
+                world.verify(if number % 16 == 0 { &[A] } else { &[] });
+            }
+            world.crash(&[C, B, A]);
+            world.files(A).retain(|file, _| !is_old(file));
+            world.files(A).extend(old.into_iter().filter(|(file, _)| is_old(file)));
+            world.start_up(&ALL);
+            world.assert_whole();
+        }
+    }
+}
+
+/// This is figure 8 of the Raft paper.
+#[test]
+fn a_record_that_a_later_leader_committed_outranks_an_older_disk_with_a_record_of_a_later_epoch() {
+    for (witness, other) in [(A, B), (B, A)] {
+        for has_checkpoint in [false, true] {
+            let mut world = World::new(Kept::Journal, 1);
+            [A, C].into_iter().for_each(|node| world.cut_off(node));
+            world.produce(Acks::Leader, keyed("committed")).unwrap();
+            world.lead(C);
+            world.produce(Acks::Leader, keyed("replaced")).unwrap();
+            let old = world.files(C).clone();
+            world.lead(A);
+            world.cut_off.clear();
+            world.pass(3 * SECOND);
+            world.written.push("committed".into());
+            assert_eq!(world.consume().unwrap(), world.written);
+            world.verify(if has_checkpoint { &ALL } else { &[] });
+            world.crash(&[other, witness, C]);
+            *world.files(C) = old;
+            world.start_up(&[C, witness]);
+            world.pass(SECOND);
+            assert_eq!(world.leader(), witness, "with a checkpoint: {has_checkpoint}");
+            world.start_up(&[other]);
+            world.assert_whole();
+        }
+    }
+}
+
+#[test]
+fn records_of_an_earlier_epoch_are_committed_once_every_disk_has_joined_the_new_one() {
+    for slow in [B, C] {
+        let mut world = World::new(Kept::Journal, 1);
+        world.held = [(C, A)].into();
+        world.produce(Acks::Leader, keyed("a")).unwrap();
+        world.slow_disks.insert(slow);
+        world.lead(B);
+        world.held.clear();
+        world.pass(SECOND);
+        assert_eq!(world.ends(B, 0), (0, 1, 2), "{slow}");
+        world.slow_disks.clear();
+        world.pass(SECOND);
+        assert_eq!(world.ends(B, 0), (0, 2, 2), "{slow}");
+    }
+}
+
+#[test]
+fn a_member_of_the_isr_that_did_not_restart_leads_at_once() {
+    let mut world = World::new(Kept::Journal, 3);
+    world.crash(&[C, A]);
+    assert!(leads(&world, B));
+}
+
+#[test]
+fn an_elected_replica_serves_nothing_until_a_second_eligible_one_has_answered() {
+    let mut world = World::new(Kept::Journal, 3);
+    world.crash(&[C, B, A]);
+    world.start_up(&[A, C]);
+    world.pass(WAIT - 5 * SECOND);
+    assert_eq!(world.produce(Acks::Leader, keyed("a")), Err(PartitionError::NotLeader));
+    assert_eq!(world.consume(), Err(PartitionError::NotLeader));
+    let stats = world.repair_stats(A);
+    assert_eq!((stats.comparing, stats.damaged_replicas), (1, 0));
+    assert_eq!(
+        (stats.replicas[0].state, &stats.replicas[0].waits_for[..]),
+        (RepairState::Comparing, &[B][..])
+    );
+    world.start_up(&[B]);
+    world.pass(Duration::from_millis(1));
+    assert!(leads(&world, A));
+    world.assert_whole();
+}
+
+#[test]
+fn the_wait_ends_by_itself_only_for_a_replica_that_knows_of_no_damage() {
+    for is_damaged in [false, true] {
+        let mut world = World::new(Kept::Journal, 10);
+        world.crash(&[C, B, A]);
+        if is_damaged {
+            world.harm_journal(A, &numbered(8), Harm::Cut);
+        }
+        world.start_up(&[A]);
+        world.pass(WAIT - SECOND);
+        assert!(!leads(&world, A));
+        world.pass(2 * SECOND);
+        assert_eq!(leads(&world, A), !is_damaged);
+        world.accept_loss();
+        assert!(leads(&world, A));
+    }
+}
+
+#[test]
+fn the_wait_for_a_fenced_replica_with_a_better_log_ends_when_that_goes_away() {
+    let mut world = with_a_short_log();
+    world.start_up(&[A]);
+    world.start_fenced(B);
+    world.pass(2 * WAIT);
+    assert!(!leads(&world, A));
+    // The node is fenced already, so the metadata does not change.
+    world.kill(B);
+    world.pass(WAIT);
+    assert!(leads(&world, A));
+}
+
+#[test]
+fn a_leader_that_has_added_nothing_steps_back_for_a_replica_with_more_committed_records() {
+    let mut world = with_a_short_log();
+    world.start_up(&[A]);
+    world.pass(WAIT + SECOND);
+    assert!(leads(&world, A));
+    world.start_up(&[B, C]);
+    world.pass(SECOND);
+    assert_eq!(world.leader(), B);
+    world.assert_whole();
+}
+
+#[test]
+fn committed_records_are_set_aside_before_a_leader_that_has_gone_on_has_them_truncated() {
+    let mut world = with_a_short_log();
+    world.start_up(&[A]);
+    world.pass(WAIT + SECOND);
+    assert_eq!(world.produce(Acks::Leader, keyed("other")), Ok(8));
+    world.start_up(&[B, C]);
+    world.pass(3 * SECOND);
+    for node in [B, C] {
+        // The high watermark on disk is that before the last append, although record 9 was acknowledged.
+        assert_eq!(world.repair_stats(node).set_aside_offsets, 2);
+        let is_aside = |file: &FileName| file.to_string().contains(".set-aside/");
+        let aside: Vec<u8> = world
+            .files(node)
+            .iter()
+            .filter(|(file, _)| is_aside(file))
+            .flat_map(|(_, bytes)| bytes.clone())
+            .collect();
+        assert_eq!([7, 8, 9].map(|number| find(&aside, &numbered(number)).is_some()), [false, true, true]);
+    }
+    world.written.splice(8.., ["other".into()]);
+    world.assert_whole();
+}
+
+#[test]
+fn an_elected_replica_repeats_a_deletion_that_its_disk_has_lost() {
+    let mut world = World::new(Kept::Journal, 10);
+    let old = world.files(A).clone();
+    world.delete_before(4);
+    world.crash(&[C, B, A]);
+    *world.files(A) = old;
+    world.start_up(&ALL);
+    world.written.drain(..4);
+    world.assert_whole();
+}
+
+#[test]
+fn a_replica_that_is_taken_away_while_it_compares_leaves_nothing_behind() {
+    let mut world = with_a_short_log();
+    world.start_up(&[A]);
+    world.state.replicas = vec![B, C];
+    world.state.isr.clear();
+    world.state.leader = None;
+    world.publish();
+    world.pass(2 * WAIT);
+    world.verify(&[A]);
+    assert!(!world.knows(A, 0));
+    assert_eq!(world.repair_stats(A).comparing, 0);
+}
+
+/// The cluster checks each frame for a node of that release.
+#[test]
+fn a_release_that_knows_no_repair_gets_none_of_its_messages() {
+    let mut world = World::of(Kept::Segments, 30, &ALL, |cluster| cluster.repairing = [A, B].into());
+    for (node, number) in [(A, 5), (B, 15)] {
+        world.harm_segment(node, &numbered(number), Harm::Record);
+    }
+    world.lead(C);
+    world.verify(&[A, B]);
+    assert_eq!([A, B].map(|node| world.repair_stats(node).damaged_replicas), [1, 1]);
+    world.lead(A);
+    world.assert_whole();
+}

@@ -1,0 +1,95 @@
+//! Tests of records that no replica has: the error that names them, and the command that gives them up.
+
+use super::cluster::*;
+use super::harm::*;
+use super::world::*;
+use super::*;
+use crate::repair::{Directive, RepairState};
+
+fn damaged(from: u64, to: Option<u64>) -> Result<Vec<String>, PartitionError> {
+    Err(PartitionError::Damaged { from: Offset(from), to: to.map(Offset) })
+}
+
+#[test]
+fn records_that_no_replica_has_are_an_error_with_their_range_until_they_are_given_up() {
+    for replicas in [&[A][..], &ALL] {
+        for (harm, lost) in
+            [(Harm::Record, 14..15), (Harm::Frame, 14..15), (Harm::Cut, 14..20), (Harm::Removed, 10..20)]
+        {
+            println!("{harm:?} on {replicas:?}");
+            let mut world = World::of(Kept::Segments, 35, replicas, |_| {});
+            world.verify(replicas);
+            replicas.iter().for_each(|&node| world.harm_segment(node, &numbered(14), harm));
+            assert_eq!(world.consume(), Err(PartitionError::StorageFailed));
+            world.pass(10 * SECOND);
+            assert_eq!(world.consume(), damaged(lost.start, Some(lost.end)));
+            assert_eq!(world.repair_stats(world.leader()).replicas[0].state, RepairState::Unrepairable);
+            world.write("more");
+            assert_eq!(world.consume_from(20).unwrap(), world.written[20..]);
+            world.accept_loss();
+            assert_eq!(world.repair_stats(world.leader()).lost_offsets, lost.end - lost.start);
+            world.written.drain(lost.start as usize..lost.end as usize);
+            world.assert_whole();
+        }
+    }
+}
+
+#[test]
+fn damage_to_the_journal_of_the_only_replica_is_an_error_until_the_loss_is_accepted() {
+    for (harm, to) in [(Harm::Record, Some(6)), (Harm::Chunk, Some(6)), (Harm::Cut, None)] {
+        let mut world = World::of(Kept::Journal, 10, &[A], |_| {});
+        world.harm_journal(A, &numbered(5), harm);
+        for _ in 0..2 {
+            world.crash(&[A]);
+            world.start_up(&[A]);
+            world.pass(2 * SECOND);
+            assert_eq!(world.consume(), damaged(5, to), "{harm:?}");
+        }
+        world.accept_loss();
+        world.written.drain(5..to.unwrap_or(10) as usize);
+        world.write("more");
+        world.assert_whole();
+    }
+}
+
+#[test]
+fn a_shard_rests_while_only_an_operator_can_help() {
+    let mut world = World::of(Kept::Segments, 35, &[A], |_| {});
+    world.harm_segment(A, &numbered(14), Harm::Removed);
+    world.verify(&[A]);
+    world.pass(WAIT);
+    let (timeouts, before) = (world.timeouts, world.repair_stats(A));
+    world.pass(WAIT);
+    assert!(world.timeouts - timeouts < 20, "{} timeouts", world.timeouts - timeouts);
+    assert_eq!((before.unrepairable_replicas, world.repair_stats(A)), (1, before));
+}
+
+#[test]
+fn records_are_not_called_lost_while_a_replica_that_may_have_them_is_away() {
+    let mut world = World::new(Kept::Segments, 35);
+    world.crash(&[C]);
+    [A, B].into_iter().for_each(|node| world.harm_segment(node, &numbered(14), Harm::Record));
+    world.verify(&[A, B]);
+    world.direct(B, Directive::AcceptLoss(partition(0)));
+    world.pass(WAIT);
+    assert_eq!(world.consume(), Err(PartitionError::StorageFailed));
+    assert_eq!(world.repair_stats(A).replicas[0].waits_for, [C]);
+    world.start_up(&[C]);
+    world.assert_whole();
+}
+
+#[test]
+fn if_all_replicas_may_have_lost_their_end_an_operator_lets_the_longest_log_lead() {
+    let mut world = World::new(Kept::Journal, 10);
+    world.crash(&[C, B, A]);
+    for (node, number) in [(A, 4), (B, 8), (C, 6)] {
+        world.harm_journal(node, &numbered(number), Harm::Cut);
+    }
+    world.start_up(&ALL);
+    world.pass(2 * WAIT);
+    assert_eq!(world.consume(), damaged(4, None));
+    world.accept_loss();
+    assert_eq!((world.leader(), world.consume()), (B, Ok(world.written[..8].to_vec())));
+    world.written.truncate(8);
+    world.assert_whole();
+}

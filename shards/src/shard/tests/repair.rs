@@ -1,0 +1,267 @@
+//! Tests of damage that other replicas can repair.
+
+use super::cluster::*;
+use super::harm::*;
+use super::transactions::P;
+use super::world::*;
+use super::*;
+use crate::repair::Directive;
+use crate::transaction::Outcome::Abort;
+
+/// Returns a cluster with 35 records that only the segments hold.
+fn checkpointed() -> World {
+    let mut world = World::new(Kept::Segments, 35);
+    world.verify(&ALL);
+    world
+}
+
+#[test]
+fn a_damaged_segment_is_repaired_on_a_leader_and_on_a_follower_running_or_restarted() {
+    for harm in HARMS {
+        for (node, number, restarts) in [(A, 14, false), (B, 33, false), (A, 33, true), (C, 0, true)] {
+            println!("{harm:?} at {number} on {node}");
+            let mut world = checkpointed();
+            world.harm_segment(node, &numbered(number), harm);
+            if restarts {
+                world.crash(&[C, B, A]);
+                world.start_up(&ALL);
+            }
+            world.verify(&[node]);
+            world.write_numbered(35..37);
+            let stats = world.repair_stats(node);
+            assert_eq!(stats.repairs, 1);
+            match harm {
+                Harm::Record | Harm::Frame => {
+                    assert_eq!(stats.fetched_bytes, keyed(&numbered(0)).len() as u64)
+                }
+                Harm::FileHeader => assert_eq!(stats.fetched_bytes, 0),
+                _ => {}
+            }
+            world.assert_whole();
+        }
+    }
+}
+
+#[test]
+fn a_consumer_that_meets_damage_gets_an_error_to_retry_and_then_the_records() {
+    for harm in [Harm::Record, Harm::Frame, Harm::Cut, Harm::Zeroed, Harm::Removed] {
+        let mut world = checkpointed();
+        world.harm_segment(A, &numbered(14), harm);
+        assert_eq!(world.consume(), Err(PartitionError::StorageFailed), "{harm:?}");
+        world.pass(SECOND / 2);
+        assert_eq!((world.leader(), world.consume()), (A, Ok(world.written.clone())), "{harm:?}");
+    }
+}
+
+#[test]
+fn a_follower_that_catches_up_gets_no_fillers_for_a_hole_of_its_leader() {
+    let mut world = World::new(Kept::Segments, 0);
+    world.crash(&[C]);
+    world.write_numbered(0..35);
+    world.harm_segment(A, &numbered(14), Harm::Removed);
+    world.start_up(&[C]);
+    world.assert_whole();
+}
+
+#[test]
+fn three_replicas_whose_segments_are_damaged_at_different_offsets_all_end_whole() {
+    for harm in [Harm::Record, Harm::Frame] {
+        // In the last case, each record of a segment has one good copy.
+        let two_of_three = [&[11, 12, 14, 15][..], &[12, 13, 15, 16], &[11, 13, 14, 16]];
+        for places in [[&[3][..], &[14], &[25]], [&[16], &[14], &[12]], two_of_three] {
+            println!("{harm:?} at {places:?}");
+            let mut world = checkpointed();
+            for (node, numbers) in ALL.into_iter().zip(places) {
+                numbers.iter().for_each(|&number| world.harm_segment(node, &numbered(number), harm));
+                world.direct(node, Directive::Verify);
+            }
+            for _ in 0..100 {
+                world.pass(Duration::from_millis(20));
+                assert_eq!(ALL.map(|node| world.repair_stats(node).unrepairable_replicas), [0; 3]);
+            }
+            world.assert_whole();
+        }
+    }
+}
+
+#[test]
+fn three_replicas_whose_journals_are_damaged_at_different_offsets_all_end_whole() {
+    for harm in [Harm::Record, Harm::Frame, Harm::Chunk, Harm::Zeroed, Harm::Removed] {
+        println!("{harm:?}");
+        let mut world = World::new(Kept::Journal, 50);
+        world.crash(&[C, B, A]);
+        for (node, number) in [(A, 20), (B, 35), (C, 5)] {
+            world.harm_journal(node, &numbered(number), harm);
+        }
+        world.start_up(&ALL);
+        world.assert_whole();
+    }
+}
+
+#[test]
+fn transactions_behind_a_hole_are_known_again_after_its_repair() {
+    let mut world = World::new(Kept::Journal, 0);
+    world.rig(A).send(P, 0, "aborted");
+    world.write_numbered(0..3);
+    world.rig(A).end(P, Abort);
+    world.write_numbered(3..6);
+    world.crash(&[C, B, A]);
+    world.harm_journal(A, "aborted", Harm::Record);
+    world.start_up(&ALL);
+    world.pass(SECOND);
+    assert_eq!(world.repair_stats(A).repairs, 1);
+    world.assert_whole();
+}
+
+#[test]
+fn a_node_without_its_checkpoint_takes_what_it_lacks_at_the_start_for_a_hole_and_not_for_a_deletion() {
+    for (deleted, lost) in [(0, None), (0, Some(0)), (23, None), (13, Some(15)), (0, Some(14))] {
+        for down in [&[A][..], &[C, B, A]] {
+            println!("{deleted} deleted, {lost:?} lost, {down:?} down");
+            let mut world = World::new(Kept::Segments, 40);
+            world.delete_before(deleted);
+            world.verify(&ALL);
+            // The journal no longer holds the first records, nor their deletion.
+            for _ in 0..3 {
+                (0..15).for_each(|_| world.write("more"));
+                world.verify(&ALL);
+            }
+            world.crash(down);
+            world.files(A).remove(&FileName::Checkpoint);
+            lost.into_iter().for_each(|number| world.harm_segment(A, &numbered(number), Harm::Removed));
+            world.start_up(&ALL[..down.len()]);
+            world.pass(3 * SECOND);
+            assert_eq!(world.repair_stats(A).repairs > 0, lost.is_some());
+            world.written.drain(..deleted as usize);
+            world.assert_whole();
+        }
+    }
+}
+
+/// Returns a cluster in which A is down, with the records from 15 on that nobody else has.
+fn with_a_diverged_log(kept: Kept) -> World {
+    let mut world = World::new(kept, 15);
+    world.cut_off(A);
+    for number in 15..19 {
+        world.produce(Acks::Leader, keyed(&numbered(number))).unwrap();
+    }
+    world.verify(&[A]);
+    world.crash(&[A]);
+    world.cut_off.clear();
+    world
+}
+
+#[test]
+fn a_log_is_truncated_into_a_damaged_segment() {
+    for harm in HARMS {
+        for number in [12, 14, 15, 17] {
+            println!("{harm:?} at {number}");
+            let mut world = with_a_diverged_log(Kept::Segments);
+            world.write("other");
+            world.harm_segment(A, &numbered(number), harm);
+            world.start_up(&[A]);
+            world.pass(SECOND);
+            world.verify(&[A]);
+            world.assert_whole();
+        }
+    }
+}
+
+#[test]
+fn a_log_that_is_truncated_into_a_hole_is_repaired_although_no_record_follows() {
+    let mut world = World::new(Kept::Journal, 5);
+    world.cut_off(A);
+    for number in 5..9 {
+        world.produce(Acks::Leader, keyed(&numbered(number))).unwrap();
+    }
+    world.crash(&[A]);
+    world.cut_off.clear();
+    (3..7).for_each(|number| world.harm_journal(A, &numbered(number), Harm::Record));
+    world.start_up(&[A]);
+    world.assert_whole();
+}
+
+#[test]
+fn a_leader_whose_hole_is_not_repaired_at_once_passes_the_lead_to_a_whole_replica() {
+    let mut world = checkpointed();
+    world.harm_segment(B, &numbered(3), Harm::Record);
+    world.held = [(A, B), (A, C)].into();
+    world.harm_segment(A, &numbered(14), Harm::Record);
+    world.verify(&[A, B]);
+    world.pass(SECOND);
+    assert_eq!((world.leader(), world.state.isr.len()), (C, 3));
+    world.held.clear();
+    world.pass(5 * SECOND);
+    world.assert_whole();
+}
+
+#[test]
+fn a_hole_whose_records_are_deleted_needs_no_repair() {
+    let mut world = checkpointed();
+    ALL.into_iter().for_each(|node| world.harm_segment(node, &numbered(14), Harm::Record));
+    world.verify(&ALL);
+    world.delete_before(25);
+    world.written.drain(..25);
+    world.assert_whole();
+}
+
+#[test]
+fn a_damaged_replica_that_is_taken_away_is_forgotten_also_by_the_next_recovery() {
+    let mut world = checkpointed();
+    world.cut_off(C);
+    world.harm_segment(C, &numbered(14), Harm::Record);
+    world.verify(&[C]);
+    assert_eq!(world.repair_stats(C).damaged_replicas, 1);
+    world.reassign(&[A, B]);
+    world.pass(Duration::from_millis(20));
+    world.crash(&[C]);
+    world.start_up(&[C]);
+    world.verify(&[C]);
+    assert_eq!(world.repair_stats(C).damaged_replicas, 0);
+}
+
+#[test]
+fn a_compacted_log_is_repaired_from_a_less_and_from_a_more_compacted_replica() {
+    for uncompacted in [&[A, C][..], &[B]] {
+        for place in ["a=kept", "b=new", "c=last"] {
+            println!("{uncompacted:?} do not compact, {place} is lost");
+            let mut world = World::new(Kept::Compacted, 0);
+            world.uncompacted.extend(uncompacted);
+            world.publish();
+            world.write("a=kept");
+            world.rig(A).send(P, 0, "a=aborted");
+            ["b=old", "d=deleted", "b=new"].into_iter().for_each(|text| world.write(text));
+            world.rig(A).end(P, Abort);
+            ["d=", "c=first", "c=last"].into_iter().for_each(|text| world.write(text));
+            world.churn();
+            // Its next marker lets a replica that has compacted forget the aborted transaction.
+            world.rig(A).send(P, 1, "e=aborted");
+            world.rig(A).end(P, Abort);
+            world.churn();
+            world.harm_segment(B, place, Harm::Removed);
+            world.verify(&[B]);
+            assert!(world.repair_stats(B).repairs > 0);
+            world.assert_table(&["a=kept", "b=new", "c=last"]);
+            world.uncompacted.clear();
+            world.publish();
+            world.churn();
+            world.assert_table(&["a=kept", "b=new", "c=last"]);
+        }
+    }
+}
+
+#[test]
+fn the_scrubber_reads_each_segment_once_in_a_round_and_finds_a_flipped_bit() {
+    const ROUND: Duration = Duration::from_secs(60);
+    let mut world = World::of(Kept::Segments, 75, &ALL, |cluster| cluster.scrub_every = Some(ROUND));
+    let segments = world.files(B).iter().filter(|(file, _)| matches!(file, FileName::Segment(_)));
+    let bytes = segments.map(|(_, bytes)| bytes.len() as u64).sum::<u64>();
+    world.pass(SECOND / 2);
+    let before = world.repair_stats(B).scrubbed_bytes;
+    world.pass(ROUND);
+    assert_eq!(world.repair_stats(B).scrubbed_bytes - before, bytes);
+    [3, 44, 74].into_iter().for_each(|number| world.harm_segment(B, &numbered(number), Harm::Record));
+    world.pass(ROUND);
+    assert_eq!(world.repair_stats(B).repairs, 3);
+    world.assert_whole();
+}

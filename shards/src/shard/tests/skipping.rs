@@ -1,0 +1,139 @@
+//! Tests of replicas that skip a part of the log, because it was deleted or compacted while they were behind.
+
+use super::cluster::*;
+use super::transactions::P;
+use super::world::*;
+use super::*;
+use crate::batch::BatchProducer;
+use crate::ids::Sequence;
+use crate::transaction::Outcome::{Abort, Commit};
+
+#[test]
+fn a_follower_that_a_deletion_overtakes_keeps_no_transaction_open() {
+    let mut world = World::new(Kept::Segments, 0);
+    world.crash(&[C]);
+    world.rig(A).send(P, 0, "a");
+    world.write_numbered(0..20);
+    world.rig(A).end(P, Commit);
+    world.write_numbered(20..25);
+    world.rig(A).handle(Input::Control(FromControl::CatchUpLimit(Some(300))));
+    world.start_up(&[C]);
+    world.pass(SECOND);
+    assert!((1..20).contains(&world.ends(C, 0).2), "C has the record and lacks its marker");
+    world.delete_before(24);
+    world.written.drain(..22);
+    world.assert_whole();
+}
+
+#[test]
+fn a_producer_goes_on_at_a_replica_that_was_away_while_its_last_records_came_and_went() {
+    let sent = |sequence| {
+        let producer = BatchProducer { id: P.id, epoch: P.epoch, base_sequence: Sequence(sequence) };
+        BatchBuilder::new().producer(producer).record(1000, None, Some(b"a")).build()
+    };
+    for restarts in [false, true] {
+        let mut world = World::new(Kept::Journal, 0);
+        assert_eq!(world.produce(Acks::All, sent(0)), Ok(0));
+        world.crash(&[C]);
+        assert_eq!(world.produce(Acks::All, sent(1)), Ok(1));
+        world.delete_before(2);
+        world.start_up(&[C]);
+        world.pass(SECOND);
+        if restarts {
+            world.crash(&[C]);
+            world.start_up(&[C]);
+            world.pass(SECOND);
+        }
+        world.lead(C);
+        assert_eq!(world.produce(Acks::All, sent(2)), Ok(2));
+    }
+}
+
+/// Returns a cluster in which C is down and no replica any more. It has an aborted record and a deleted key, and A has
+/// removed their marker and tombstone.
+fn with_a_stale_log(replicas: &[NodeId]) -> World {
+    let mut world = World::new(Kept::Compacted, 0);
+    world.write("a=kept");
+    world.write("d=deleted");
+    world.rig(A).send(P, 0, "k=aborted");
+    world.pass(SECOND);
+    world.crash(&[C]);
+    world.reassign(replicas);
+    world.rig(A).end(P, Abort);
+    world.write("d=");
+    // The last batch of a producer stays.
+    world.rig(A).send(P, 1, "p=committed");
+    world.rig(A).end(P, Commit);
+    world.churn();
+    world.churn();
+    assert!(!world.consume().unwrap().contains(&"d=".into()));
+    world
+}
+
+#[test]
+fn a_stale_log_is_emptied_when_its_partition_is_moved_back_after_a_compaction() {
+    for (replicas, restarts) in [(&[A, B][..], false), (&[A, B], true), (&[A], false)] {
+        let mut world = with_a_stale_log(replicas);
+        if restarts {
+            world.verify(replicas);
+            world.crash(replicas);
+            world.start_up(replicas);
+        }
+        world.reassign(&ALL);
+        world.start_up(&[C]);
+        world.assert_table(&["a=kept", "p=committed"]);
+    }
+}
+
+#[test]
+fn a_stale_log_is_also_emptied_by_a_restarted_leader_that_only_copied_the_compacted_log() {
+    let mut world = with_a_stale_log(&[A]);
+    world.uncompacted.insert(B);
+    world.reassign(&[A, B]);
+    world.verify(&[A, B]);
+    world.crash(&[A, B]);
+    world.start_up(&[B, A]);
+    world.pass(SECOND);
+    assert_eq!(world.leader(), B);
+    world.reassign(&ALL);
+    world.start_up(&[C]);
+    world.assert_table(&["a=kept", "p=committed"]);
+}
+
+#[test]
+fn a_tombstone_stays_until_a_replica_that_is_away_has_it_too() {
+    let mut world = World::new(Kept::Compacted, 0);
+    world.write("a=kept");
+    world.write("d=deleted");
+    world.crash(&[C]);
+    world.write("d=");
+    world.churn();
+    world.churn();
+    assert_eq!(world.consume().unwrap()[..2], ["a=kept", "d="]);
+    world.start_up(&[C]);
+    world.assert_table(&["a=kept"]);
+    for node in ALL {
+        world.lead(node);
+        world.pass(SECOND);
+        assert_eq!(world.consume().unwrap()[..2], ["a=kept", "z=0"], "no new record is needed for that");
+    }
+}
+
+#[test]
+fn a_deletion_is_answered_once_it_is_on_every_disk_and_a_repeated_one_no_sooner() {
+    for slow in ALL {
+        let mut world = World::new(Kept::Journal, 5);
+        world.slow_disks.insert(slow);
+        let tokens = [world.deletion(3), world.deletion(3)].map(|op| {
+            let token = world.rig(A).op(0, op);
+            world.pass(SECOND);
+            token
+        });
+        assert!(tokens.iter().all(|&token| world.rig(A).answer(token).is_none()), "{slow}");
+        world.slow_disks.clear();
+        world.pass(SECOND);
+        for token in tokens {
+            assert!(matches!(world.rig(A).answer(token), Some(Answer::Deleted(Ok(Offset(3))))), "{slow}");
+        }
+    }
+}
