@@ -25,6 +25,7 @@ pub use look::ReplicaLook;
 
 use crate::front::{Certified, ClientCertificate, Front};
 use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId};
+use crate::log::Note;
 use crate::log::journal::{Cut, OnDamage, RecoveryReport};
 use crate::log::storage::{StorageConfig, StorageEvent, StorageReport};
 use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token};
@@ -355,6 +356,9 @@ impl<F: Front> Shard<F> {
                     }
                 }
                 StorageEvent::ReplayedNote { slot, note, is_noted } => {
+                    if note == Note::Dropped {
+                        self.replication.forget_repair(slot);
+                    }
                     replicas.replay_note(slot, note, is_noted);
                 }
                 StorageEvent::Recovered(report) => {

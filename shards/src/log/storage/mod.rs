@@ -655,7 +655,7 @@ impl Storage {
         self.log(slot).map_or(0, |log| log.segment_bytes + log.unmoved_bytes)
     }
 
-    fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         matches!(self.phase, Phase::Running)
     }
 

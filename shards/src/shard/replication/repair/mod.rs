@@ -159,7 +159,7 @@ impl Replication {
         }
     }
 
-    pub(super) fn forget_repair(&mut self, slot: Slot) {
+    pub fn forget_repair(&mut self, slot: Slot) {
         self.repairs.all.remove(&slot);
         self.repairs.queue.remove(&slot);
         self.repairs.set_aside.remove(&slot);
@@ -168,7 +168,9 @@ impl Replication {
     }
 
     pub(super) fn step_repair(&mut self, replicas: &mut Replicas, slot: Slot) {
-        let Some(partition) = replicas.partitions.get(slot).filter(|_| !replicas.is_stopping) else { return };
+        // In recovery the log end is not known yet. The replica's first assignment wakes the repair.
+        let may_run = replicas.storage.is_running() && !replicas.is_stopping;
+        let Some(partition) = replicas.partitions.get(slot).filter(|_| may_run) else { return };
         // Only a log that agrees with its leader's, or that is the best, may be completed from others.
         let is_settled = partition.is_leader()
             || self.subscription(slot).is_some()
