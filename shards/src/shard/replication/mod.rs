@@ -258,7 +258,11 @@ impl Replication {
                     self.active.insert(conn);
                 }
             }
-            PeerInput::Closed { conn, .. } => self.on_stream_closed(conn),
+            PeerInput::Closed { conn, .. } => {
+                self.on_stream_closed(conn);
+                // A candidate may wait for a fenced node that has answered. No metadata says that it is gone again.
+                self.decide_all(replicas);
+            }
             PeerInput::DialFailed { node, shard } => self.on_dial_failed((node, shard)),
         }
     }
