@@ -251,6 +251,10 @@ impl Replication {
                 let handover =
                     Handover::new(partition, (leader_epoch, partition_epoch), (node, answer.registration));
                 candidate.handover = Some(handover);
+                // Otherwise a successor that is suspect too would wait for the operator again.
+                if patience == Patience::Ended {
+                    replicas.storage.suspect_tail(slot, false);
+                }
                 let (name, end) = (replicas.named(partition), replicas.partitions[slot].log_end());
                 self.log_event(Kind::Compared, format_args!(
                     "{name}: passing the lead to node {node}, whose log ends at {} and is better than this one, which \
