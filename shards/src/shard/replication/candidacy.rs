@@ -279,7 +279,12 @@ impl Replication {
         if start > partition.log_start() && !replicas.delete_like_others(slot, start) {
             tracing::warn!(partition = %replicas.partitions[slot].id, "the journal has no room to repeat a deletion");
         }
-        if replicas.partitions[slot].derived_end().is_some() {
+        // A restart forgets which tombstones the log lacks because it was copied from a compacted one.
+        let cleaned =
+            voters.iter().filter_map(|voter| Some(voter.standing?.cleaned)).fold(Offset::ZERO, Offset::max);
+        let partition = &mut replicas.partitions[slot];
+        partition.removal.removed = partition.removal.removed.max(cleaned.min(partition.log_end()));
+        if partition.derived_end().is_some() {
             return self.wake_repair(replicas, slot);
         }
         let candidate = self.candidacies.all.remove(&slot).expect("it stands");
