@@ -26,6 +26,8 @@ impl Replication {
         if committed.is_empty() || self.peers.is_empty() || partition.derived_end().is_some() {
             return true;
         }
+        // The high watermark lags, so the records behind it may have been acknowledged too.
+        let committed = committed.start..partition.log_end();
         if self.repairs.set_aside.get(&slot) == Some(&committed) {
             self.repairs.set_aside.remove(&slot);
             return true;
@@ -37,7 +39,7 @@ impl Replication {
             self.repairs.job =
                 Some(Job { slot, began: self.now, is_aside: true, is_given_up: false, asking: None });
             tracing::error!(
-                "{}: the leader lacks the committed offsets {} to {}; they are written to partitions/{folder} before \
+                "{}: the leader lacks committed records; the offsets {} to {} are written to partitions/{folder} before \
                  they are truncated, and stay there until you delete it",
                 replicas.named(partition.id),
                 committed.start,
