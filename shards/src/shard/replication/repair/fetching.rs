@@ -73,6 +73,10 @@ impl Replication {
     }
 
     pub(in super::super) fn on_want_overdue(&mut self, replicas: &mut Replicas) {
+        // The rest after a repair in vain spares the disk, which was idle during the wait.
+        if let Some(job) = &mut self.repairs.job {
+            job.began = (job.began + ANSWER_WAIT).min(self.now);
+        }
         if let Some(asking) = self.repairs.job.as_mut().and_then(|job| job.asking.as_mut()) {
             asking.sources.pop();
             asking.hears_all = false;
