@@ -9,6 +9,9 @@
 //! - If the frame is damaged, the index is kept, since it still leads to the frames after the damage.
 //! - If the previous entry does not match either, the whole index is dropped.
 //!
+//! A read that meets a damaged frame header before its first offset looks for the next frame, so that damage hides no
+//! batch from a repair.
+//!
 //! The offset ranges of consecutive frames must not overlap. Gaps are allowed only in a compacted segment.
 
 use bytes::Bytes;
@@ -83,6 +86,8 @@ pub(super) struct Job {
     restarts: u32,
     /// End offset of the previous frame, if it is known.
     end_before: Option<Offset>,
+    /// The position of the damage behind which the job looks for the next frame.
+    skipping: Option<(u64, BadFrame)>,
     /// Whether the job continues where an earlier read ended.
     is_sequential: bool,
     /// Whether this job has already scanned past the end of one read buffer. If so, its further disk reads use the full
@@ -154,6 +159,7 @@ impl Job {
             doubted: None,
             restarts: 0,
             end_before: None,
+            skipping: None,
             is_sequential: false,
             is_long: false,
             held: None,
@@ -398,6 +404,16 @@ impl Job {
         u32::try_from(wanted).unwrap_or(u32::MAX).min(self.read_bytes(known))
     }
 
+    /// Whether the job looks for a frame behind the bad bytes at `position`. The index leads past longer damage.
+    fn skips(&mut self, position: u64, bad: BadFrame) -> bool {
+        if !matches!(self.goal, Goal::Read { .. }) || self.end_before.is_some_and(|end| end >= self.from) {
+            return false;
+        }
+        // The damage explains why an index entry led to no frame.
+        self.doubted = None;
+        position - self.skipping.get_or_insert((position, bad)).0 < UNINDEXED_BYTES_MAX
+    }
+
     fn scan(&mut self, known: &mut Known, segment: &SegmentMeta, position: u64, held: &Held) -> Next {
         let name = self.name(segment);
         let skipped = usize::try_from(position - held.place.1).expect("the window holds the position");
@@ -413,14 +429,27 @@ impl Job {
             }
             let frame = match scanner.scan() {
                 Scanned::Frame(frame) => frame,
+                Scanned::End if self.skipping.is_some() => {
+                    return Next::Damaged(position, BadFrame::CutShort);
+                }
                 Scanned::End => return Next::Elsewhere,
                 Scanned::Incomplete { need } => {
                     self.need = need;
                     return Next::Elsewhere;
                 }
                 Scanned::Bad(_) if self.hint.is_some() => return self.begin_anew(known, name),
+                Scanned::Bad(bad) if self.skips(position, bad) => {
+                    scanner.skip_byte();
+                    continue;
+                }
                 Scanned::Bad(bad) => return Next::Damaged(position, bad),
             };
+            if let Some((position, bad)) = self.skipping.take() {
+                if frame.base > self.from {
+                    return Next::Damaged(position, bad);
+                }
+                self.end_before = None;
+            }
             if let Some(hint) = self.hint {
                 if hint.offset != frame.base {
                     return self.begin_anew(known, name);
@@ -555,6 +584,7 @@ impl Job {
     /// Ends the job at a damaged frame. If the job has already found batches, it returns them without an error, and the
     /// caller's next read reports the damage.
     fn damaged(&mut self, known: &mut Known, segment: &SegmentMeta, position: u64, reason: BadFrame) -> Walk {
+        let (position, reason) = self.skipping.take().unwrap_or((position, reason));
         self.position = Some(position);
         if !self.batches.is_empty() {
             return self.done(known);

@@ -144,6 +144,11 @@ impl<'a> Scanner<'a> {
         self.position
     }
 
+    /// Moves on by one byte, to look for a frame behind damage.
+    pub(in crate::log) fn skip_byte(&mut self) {
+        self.position += 1;
+    }
+
     /// Reads the next frame.
     pub fn scan(&mut self) -> Scanned {
         if self.position >= self.end {
