@@ -5,7 +5,9 @@
 //! them, and neither can a replica itself: a journal that lost its end looks like one whose last write was torn. One
 //! damaged node is outvoted as soon as two of them have answered.
 
-use crate::ids::NodeId;
+use std::ops::Range;
+
+use crate::ids::{LeaderEpoch, NodeId, Offset};
 use crate::stream::Standing;
 
 /// One replica of the partition, as the elected one sees it.
@@ -48,6 +50,22 @@ pub(crate) fn lacks_committed(log: &Standing, other: &Standing) -> bool {
         || (log.log_end < other.high_watermark && log.last_epoch <= other.last_epoch)
 }
 
+/// Whether `own` may be truncated at a `hole`, if a commit takes two replicas (rule R43). `epoch` is that of the record
+/// behind the hole. If no other replica has that record, it is not committed, and what is committed of the hole is in
+/// another log.
+pub(crate) fn may_cut(
+    own: &Standing,
+    hole: &Range<Offset>,
+    epoch: Option<LeaderEpoch>,
+    others: &[Standing],
+) -> bool {
+    let is_apart = |log: &Standing| {
+        log.log_end <= hole.start || (!log.has_holes && (log.log_end <= hole.end || log.last_epoch < epoch))
+    };
+    others.iter().all(|log| is_apart(log) && !log.is_suspect)
+        && others.iter().any(|log| log.log_end.max(hole.start) >= own.high_watermark)
+}
+
 /// `voters` begins with the elected replica.
 pub(crate) fn decide(voters: &[Voter], patience: Patience) -> Verdict {
     let answers = || voters.iter().filter_map(|voter| Some((voter, voter.standing?)));
@@ -85,7 +103,6 @@ pub(crate) fn decide(voters: &[Voter], patience: Patience) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{LeaderEpoch, Offset};
 
     fn log(joined: u32, log_end: u64) -> Standing {
         let epoch = Some(LeaderEpoch(joined));
@@ -168,6 +185,19 @@ mod tests {
         let idle = Standing { joined: Some(LeaderEpoch(4)), ..log(1, 500) };
         assert_eq!(verdict([Some(idle), committed, None], Patience::Waiting), best(2));
         assert_eq!(verdict([Some(log(4, 600)), committed, None], Patience::Waiting), best(1));
+    }
+
+    #[test]
+    fn a_log_is_cut_at_a_hole_only_if_no_committed_record_goes_with_that() {
+        let (hole, epoch) = (Offset(5)..Offset(7), Some(LeaderEpoch(2)));
+        let own = |committed| Standing { high_watermark: Offset(committed), ..log(2, 9) };
+        assert!(may_cut(&own(5), &hole, epoch, &[log(2, 5), log(1, 3)]));
+        assert!(may_cut(&own(7), &hole, epoch, &[log(2, 7), log(1, 20)]));
+        assert!(!may_cut(&own(5), &hole, epoch, &[log(2, 8), log(1, 3)]), "the records behind are shared");
+        assert!(!may_cut(&own(7), &hole, epoch, &[log(2, 5), log(2, 5)]), "the hole was committed");
+        assert!(!may_cut(&own(5), &hole, epoch, &[Standing { has_holes: true, ..log(2, 7) }]));
+        assert!(!may_cut(&own(5), &hole, epoch, &[suspect(log(2, 5)).unwrap()]));
+        assert!(!may_cut(&own(5), &hole, epoch, &[]));
     }
 
     #[test]

@@ -147,6 +147,7 @@ impl Partition {
         let bar = self.bar();
         let Role::Leader(leader) = &mut self.role else { return None };
         let bar = EntryThreshold { epoch_start: leader.epoch_start, ..bar };
+        leader.in_sync.log_start = self.log_start;
         let isr = leader.in_sync.propose_isr(now, self.partition_epoch, lag_max, bar, standing)?;
         Some(IsrChange {
             partition: self.id,

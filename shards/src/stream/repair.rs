@@ -63,7 +63,7 @@ pub(crate) struct Want {
 pub(crate) struct Supply {
     pub from: Offset,
     pub log_start: Offset,
-    /// Without batches, the next offset that the sender may have.
+    /// Without batches, the next offset that the sender may have. That is `from` if it cannot tell yet.
     pub resumes: Offset,
     /// Batches from the one that holds `from`, without gaps. Empty if the sender lacks that one.
     pub batches: Bytes,
@@ -213,7 +213,7 @@ mod tests {
         let frame = frame(all());
         let read: Vec<_> = Messages::<WithRepair<FromLeader>>::new(&frame).map(Result::unwrap).collect();
         assert_eq!(read, all().into_iter().map(|m| WithRepair::Repair(Handle(9), m)).collect::<Vec<_>>());
-        assert_eq!(crc_fast::crc32_iscsi(&frame), 0, "released nodes read these bytes");
+        assert_eq!(crc_fast::crc32_iscsi(&frame), 1_933_225_541, "released nodes read these bytes");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use highwater_shards::repair::RepairStats;
 
 use super::{Builder, Phase, World};
+use crate::checkers::{Verdict, broken};
 use crate::config::Damage;
 use crate::net::node_id;
 
@@ -43,6 +44,14 @@ impl<B: Builder> World<B> {
     /// Adds up the counters of a node whose life ends.
     pub(super) fn count_repairs(&mut self, node: usize) {
         self.counts.repairs += self.repair_stats(node).map(|stats| stats.repairs).sum::<u64>();
+    }
+
+    /// Checks that a sound disk is never taken for a damaged one.
+    pub(super) fn check_repairs(&self) -> Verdict {
+        if self.counts.repairs > 0 && self.counts.damages == 0 && !self.config.features.disk_errors {
+            return Err(broken("false alarm", "a segment was written anew, though no disk was damaged"));
+        }
+        Ok(())
     }
 
     /// Describes a replica that is damaged or that waits to lead, if there is one.

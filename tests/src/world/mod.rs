@@ -269,8 +269,9 @@ impl<B: Builder> World<B> {
 
     /// Runs until the final audit has passed or an invariant is broken.
     pub fn run(mut self) -> Outcome {
-        let violation = self.run_to_the_end().err();
+        let verdict = self.run_to_the_end();
         (0..self.config.nodes).for_each(|node| self.count_repairs(node));
+        let violation = verdict.and_then(|()| self.check_repairs()).err();
         self.counts.events = self.trace.events();
         self.counts.batches = self.judge.shadow().len() as u64;
         self.counts.seeds_with_groups = u64::from(self.config.groups);

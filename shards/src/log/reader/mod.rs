@@ -678,6 +678,6 @@ impl Reader {
     }
 }
 
-fn index_bytes_max(segment_bytes: u64) -> u64 {
+pub(super) fn index_bytes_max(segment_bytes: u64) -> u64 {
     INDEX_HEADER_BYTES as u64 + (segment_bytes / INTERVAL_BYTES + 1) * INDEX_ENTRY_BYTES as u64
 }

@@ -11,12 +11,16 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::{Stop, Storage, UnderWay};
 use crate::ids::Offset;
 use crate::log::Slot;
-use crate::log::disk::{DiskEvent, DiskOp, FileName, SegmentName};
+use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
+use crate::log::reader::index_bytes_max;
 use crate::log::repair::{Step, Walk};
 use crate::log::segment::SegmentMeta;
+use crate::log::segment::index::Index;
 use crate::time::Instant;
 
 const SLICES_MAX: u64 = 1024;
@@ -62,6 +66,7 @@ struct Job {
 enum What {
     Folder(Vec<SegmentMeta>),
     Segment(Box<Walk>),
+    Index(SegmentName, SegmentMeta),
 }
 
 impl Storage {
@@ -92,7 +97,7 @@ impl Storage {
     pub(super) fn check_segment(&mut self, slot: Slot, base: Offset) {
         let is_running = |job: &Job| match &job.what {
             What::Segment(walk) => job.is_urgent && job.slot == slot && walk.name.base == base,
-            What::Folder(_) => false,
+            What::Folder(_) | What::Index(..) => false,
         };
         if self.repairs && !self.scrubber.job.as_ref().is_some_and(is_running) {
             self.scrubber.urgent.insert((slot, Check::Segment(base)));
@@ -129,7 +134,7 @@ impl Storage {
         if job.is_some() || !urgent.is_empty() || !routine.0.is_empty() {
             return Some(*rests_until);
         }
-        let at_ms = slice.filter(|_| self.counts.segments > 0)?.saturating_mul(self.slices()?.0);
+        let at_ms = (*slice)?.saturating_mul(self.slices()?.0);
         Some(self.when_wall_reads(i64::try_from(at_ms).unwrap_or(i64::MAX)).max(*rests_until))
     }
 
@@ -144,6 +149,10 @@ impl Storage {
             return;
         }
         let seed = self.journal.as_ref().map_or(0, |journal| journal.journal_id());
+        if slice % count == seed % count {
+            // Nothing reads the journal and the checkpoint while the shard runs. After this, neither is needed.
+            self.checkpoints.want();
+        }
         let (mut checks, mut bytes) = (VecDeque::new(), 0);
         for (slot, log) in self.slots().filter_map(|slot| Some((slot, self.log(slot)?))) {
             let id = seed ^ (log.partition.topic.0 as u64) ^ (u64::from(log.partition.index.0) << 40);
@@ -210,6 +219,7 @@ impl Storage {
         let (check, is_there) = match &job.what {
             What::Folder(_) => (Check::Folder, true),
             What::Segment(walk) => (Check::Segment(walk.name.base), self.has_segment(job.slot, walk.name)),
+            What::Index(name, _) => (Check::Segment(name.base), self.has_segment(job.slot, *name)),
         };
         if is_there && log.changes == job.changes && log.notes.is_empty() {
             return true;
@@ -244,7 +254,23 @@ impl Storage {
             let (segment, file) = (walk.segment, FileName::Segment(walk.name));
             match walk.step() {
                 Step::Batch(..) => {}
-                Step::End => return,
+                Step::End => {
+                    let name = walk.name;
+                    // The index of the active segment is still being written.
+                    if self.live(job.slot).is_some_and(|log| log.is_growing && log.moved.end <= segment.end)
+                        || !self.still_holds(&job)
+                    {
+                        return;
+                    }
+                    job.what = What::Index(name, segment);
+                    let len = u32::try_from(index_bytes_max(segment.bytes)).unwrap_or(u32::MAX);
+                    break self.ask(UnderWay::Scrub, |op| DiskOp::Read {
+                        op,
+                        file: FileName::Index(name),
+                        position: 0,
+                        len,
+                    });
+                }
                 Step::Gap(_) if !self.still_holds(&job) => return,
                 Step::Gap(gap) => self.on_damaged(job.slot, &segment, gap),
                 Step::Read { position, len } => {
@@ -265,6 +291,10 @@ impl Storage {
             (DiskEvent::Read { result, .. }, What::Segment(walk)) => {
                 walk.on_read(result).map(|()| self.scrubber.job = Some(job))
             }
+            (DiskEvent::Read { result, .. }, &mut What::Index(name, segment)) => {
+                self.on_index_checked(&job, name, &segment, result);
+                Ok(())
+            }
             (DiskEvent::FolderListed { result, .. }, What::Folder(_)) => {
                 result.map(|files| self.on_folder_checked(&job, files))
             }
@@ -272,6 +302,23 @@ impl Storage {
         };
         if let Err(error) = result {
             tracing::warn!(shard = %self.config.journal.shard, %error, "the scrubber skips a file that it cannot open");
+        }
+    }
+
+    /// Has a segment written anew whose index is damaged. Reads do without one, but slowly.
+    fn on_index_checked(
+        &mut self,
+        job: &Job,
+        name: SegmentName,
+        segment: &SegmentMeta,
+        read: Result<Bytes, DiskError>,
+    ) {
+        let is_damaged = match read {
+            Ok(bytes) => !bytes.is_empty() && Index::load(&name, &bytes, u64::MAX).bad.is_some(),
+            Err(error) => error.is_rot(),
+        };
+        if is_damaged && self.has_segment(job.slot, name) && self.still_holds(job) {
+            self.on_damaged(job.slot, segment, segment.base..segment.base);
         }
     }
 

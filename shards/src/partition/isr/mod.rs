@@ -113,6 +113,8 @@ pub struct InSync {
     isr_proposal: Option<PartitionEpoch>,
     /// The earliest time for the next ISR proposal.
     wait_until: Instant,
+    /// The log start offset that a replica must have to enter the ISR, so that it brings no deleted records back.
+    pub(super) log_start: Offset,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -178,7 +180,7 @@ impl InSync {
             }
         };
         let replicas = replicas.iter().map(replica).collect();
-        Self { this, replicas, isr_proposal: None, wait_until: Instant::ZERO }
+        Self { this, replicas, isr_proposal: None, wait_until: Instant::ZERO, log_start: Offset::ZERO }
     }
 
     /// Applies a committed change of the replicas or of the ISR within the same leader epoch. Replicas
@@ -382,6 +384,7 @@ impl InSync {
             let reached = r.ends.of(bar.durability);
             reached >= bar.high_watermark
                 && reached >= bar.epoch_start
+                && r.log_start >= self.log_start
                 && r.registration.is_some()
                 && standing(r.node).is_some_and(|node| node.eligible && Some(node.epoch) == r.registration)
         };

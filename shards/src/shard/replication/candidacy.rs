@@ -5,6 +5,7 @@
 //! describe their logs with that. The candidate keeps the subscriptions waiting until it has decided.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use super::bursts::Kind;
@@ -306,21 +307,23 @@ impl Replication {
         }
     }
 
-    /// Truncates an elected replica's log at a hole, if the records from there on cannot have been committed: that takes
-    /// a second replica, and none has got so far (rule R43). Returns whether it did.
-    pub(super) fn cut_uncommitted(&mut self, replicas: &mut Replicas, slot: Slot, hole: Offset) -> bool {
+    /// Truncates an elected replica's log at a hole that nobody supplies, if that removes no committed record that only
+    /// this log has (rule R43). Returns whether it did.
+    pub(super) fn cut_unshared(&mut self, replicas: &mut Replicas, slot: Slot, hole: &Range<Offset>) -> bool {
         let Some(assignment) = self.candidacies.leads.get(&slot).cloned() else { return false };
         let answers = self.candidacies.all.get(&slot).into_iter().flat_map(|candidate| &candidate.answers);
-        let logs = answers.map(Answer::position).chain(self.standings(slot).map(|(_, log)| log));
-        let shorter = logs.filter(|log| log.log_end <= hole && !log.is_suspect).count();
+        let others: Vec<Standing> =
+            answers.map(Answer::position).chain(self.standings(slot).map(|(_, log)| log)).collect();
         let partition = &replicas.partitions[slot];
         let (node, leads, end) = (partition.node(), partition.is_leader(), partition.log_end());
         let Some(registration) = self.nodes.get(&node).map(|own| own.epoch) else { return false };
-        if shorter == 0
-            || shorter + 1 < assignment.replicas.len()
-            || assignment.config.isr_min < 2
-            || hole < partition.high_watermark()
+        // A leader does not compare again, so the others must lack the hole too.
+        let unshared = if leads { hole.start..hole.start } else { hole.clone() };
+        let epoch = partition.epoch_of(hole.end).filter(|_| !leads);
+        if assignment.config.isr_min < 2
+            || others.len() + 1 < assignment.replicas.len()
             || !self.may_succeed(node)
+            || !election::may_cut(&replicas.standing(slot), &unshared, epoch, &others)
         {
             return false;
         }
@@ -333,12 +336,11 @@ impl Replication {
             self.candidacies.all.insert(slot, candidate);
             self.hand_over(slot, handover);
         }
-        let name = replicas.named(assignment.partition);
+        let (name, start) = (replicas.named(assignment.partition), hole.start);
         tracing::warn!(
-            "{name}: dropping the offsets {hole} to {}, which are damaged and were never committed",
-            end.0 - 1
+            "{name}: truncating from {end} to {start}, where this log is damaged; other replicas have all that was committed"
         );
-        self.cut(replicas, slot, hole)
+        self.cut(replicas, slot, start)
     }
 
     /// Passes the lead to a whole member of the ISR, if this replica still has a hole (rule R41).

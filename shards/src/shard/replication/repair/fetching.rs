@@ -106,6 +106,7 @@ impl Replication {
         if supply.batches.is_empty() {
             asking.sources.pop();
             asking.resumes = asking.resumes.min(supply.resumes.max(supply.from.plus(1)));
+            asking.hears_all &= supply.resumes > supply.from;
             return self.ask_next(replicas);
         }
         job.asking = None;
@@ -134,7 +135,7 @@ impl Replication {
         let job = self.repairs.job.as_mut().expect("the caller found it");
         let (slot, Asking { range, hears_all, resumes, .. }) =
             (job.slot, job.asking.take().expect("it asked"));
-        if hears_all && self.cut_uncommitted(replicas, slot, range.start) {
+        if hears_all && self.cut_unshared(replicas, slot, &range) {
             return replicas.storage.cancel_rewrite();
         }
         let job = self.repairs.job.as_mut().expect("the caller found it");

@@ -48,9 +48,9 @@ impl Replication {
         let (batches, resumes) = match result {
             Ok(batches) if want.from >= partition.log_start() => (wanted(partition, want, batches), want.to),
             Err(ReadFault::Hole { to, .. }) => (Bytes::new(), to),
-            // No answer is better than one that says that the records are not here.
-            Err(ReadFault::Overloaded) => return,
-            _ => (Bytes::new(), want.to),
+            // The replica does not know yet which records it lacks.
+            Err(_) => (Bytes::new(), want.from),
+            Ok(_) => (Bytes::new(), want.to),
         };
         let supply = Supply { from: want.from, log_start: partition.log_start(), resumes, batches };
         if let Some(encoder) = self.say(conn) {
