@@ -72,6 +72,14 @@ impl ClusterCheckers {
         }
     }
 
+    /// Records that a deletion was answered. As in Kafka, an ISR below its minimum promises nothing by that.
+    pub fn on_deleted(&mut self, partition: PartitionId, before: Offset) {
+        let Assignment { isr, replicas, config, .. } = &self.truth[&partition];
+        if isr.len() >= replicas.len().min(config.isr_min as usize) {
+            self.deletions.on_answered(partition, before);
+        }
+    }
+
     fn latest_epoch(&self, partition: PartitionId) -> LeaderEpoch {
         self.truth.get(&partition).map(|a| a.leader_epoch).unwrap_or_default()
     }

@@ -25,6 +25,7 @@ use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::log::checkpoint::{BadCheckpoint, Checkpoint, Damage, LogState, Resume};
 use crate::log::disk::{DiskEvent, DiskOp, FileName};
 use crate::log::journal::{Journal, JournalStart, OnDamage, RecoveryReport};
+use crate::log::segment::SegmentMeta;
 use crate::log::{FatalReason, Lsn, Note, Slot};
 use crate::transaction::ledger::Entry;
 
@@ -239,7 +240,10 @@ impl Storage {
         log.segments = std::mem::take(&mut state.segments);
         log.recount();
         let is_rebuilt = self.rebuild().is_some();
-        log.is_growing = !is_rebuilt && log.segments.last().is_some_and(|last| last.generation == 0);
+        // A damaged segment may hold truncated batches behind its end.
+        let damaged_to = damage.as_ref().and_then(|damage| damage.holes.last()).map(|hole| hole.end);
+        let may_grow = |last: &SegmentMeta| last.generation == 0 && damaged_to < Some(last.base);
+        log.is_growing = !is_rebuilt && log.segments.last().is_some_and(may_grow);
         log.index = IndexState::Unknown;
         log.tidy = if is_rebuilt { Tidy::Rebuilt } else { Tidy::AsLeft };
         if is_rebuilt {

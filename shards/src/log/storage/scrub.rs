@@ -66,7 +66,7 @@ struct Job {
 enum What {
     Folder(Vec<SegmentMeta>),
     Segment(Box<Walk>),
-    Index(SegmentName, SegmentMeta),
+    Index(SegmentName),
 }
 
 impl Storage {
@@ -97,7 +97,7 @@ impl Storage {
     pub(super) fn check_segment(&mut self, slot: Slot, base: Offset) {
         let is_running = |job: &Job| match &job.what {
             What::Segment(walk) => job.is_urgent && job.slot == slot && walk.name.base == base,
-            What::Folder(_) | What::Index(..) => false,
+            What::Folder(_) | What::Index(_) => false,
         };
         if self.repairs && !self.scrubber.job.as_ref().is_some_and(is_running) {
             self.scrubber.urgent.insert((slot, Check::Segment(base)));
@@ -219,7 +219,7 @@ impl Storage {
         let (check, is_there) = match &job.what {
             What::Folder(_) => (Check::Folder, true),
             What::Segment(walk) => (Check::Segment(walk.name.base), self.has_segment(job.slot, walk.name)),
-            What::Index(name, _) => (Check::Segment(name.base), self.has_segment(job.slot, *name)),
+            What::Index(name) => (Check::Segment(name.base), self.has_segment(job.slot, *name)),
         };
         if is_there && log.changes == job.changes && log.notes.is_empty() {
             return true;
@@ -262,7 +262,7 @@ impl Storage {
                     {
                         return;
                     }
-                    job.what = What::Index(name, segment);
+                    job.what = What::Index(name);
                     let len = u32::try_from(index_bytes_max(segment.bytes)).unwrap_or(u32::MAX);
                     break self.ask(UnderWay::Scrub, |op| DiskOp::Read {
                         op,
@@ -291,10 +291,10 @@ impl Storage {
             (DiskEvent::Read { result, .. }, What::Segment(walk)) => {
                 walk.on_read(result).map(|()| self.scrubber.job = Some(job))
             }
-            (DiskEvent::Read { result, .. }, &mut What::Index(name, segment)) => {
-                self.on_index_checked(&job, name, &segment, result);
-                Ok(())
+            (DiskEvent::Read { result, .. }, &mut What::Index(name)) => {
+                return self.on_index_checked(job, name, result);
             }
+            (DiskEvent::Done { result, .. }, What::Index(_)) => result,
             (DiskEvent::FolderListed { result, .. }, What::Folder(_)) => {
                 result.map(|files| self.on_folder_checked(&job, files))
             }
@@ -305,20 +305,17 @@ impl Storage {
         }
     }
 
-    /// Has a segment written anew whose index is damaged. Reads do without one, but slowly.
-    fn on_index_checked(
-        &mut self,
-        job: &Job,
-        name: SegmentName,
-        segment: &SegmentMeta,
-        read: Result<Bytes, DiskError>,
-    ) {
+    /// Removes an index that is damaged. That is no loss, and a power cut may cause it: reads rebuild one in memory.
+    fn on_index_checked(&mut self, job: Job, name: SegmentName, read: Result<Bytes, DiskError>) {
         let is_damaged = match read {
-            Ok(bytes) => !bytes.is_empty() && Index::load(&name, &bytes, u64::MAX).bad.is_some(),
+            Ok(bytes) => Index::load(&name, &bytes, u64::MAX).bad.is_some(),
             Err(error) => error.is_rot(),
         };
-        if is_damaged && self.has_segment(job.slot, name) && self.still_holds(job) {
-            self.on_damaged(job.slot, segment, segment.base..segment.base);
+        let is_idle = self.live(job.slot).is_some_and(|log| log.work.is_none());
+        if is_damaged && is_idle && self.has_segment(job.slot, name) && self.still_holds(&job) {
+            tracing::warn!(partition = %name.partition, index = %name, "removing a damaged index; no record is affected");
+            self.ask(UnderWay::Scrub, |op| DiskOp::Remove { op, file: FileName::Index(name) });
+            (self.scrubber.job, self.scrubber.is_waiting) = (Some(job), true);
         }
     }
 

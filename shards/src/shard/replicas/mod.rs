@@ -322,11 +322,15 @@ impl Replicas {
     }
 
     pub fn replay_note(&mut self, slot: Slot, note: Note, is_noted: bool) {
-        match (note, self.partitions.get_mut(slot)) {
-            (Note::Dropped, _) => self.partitions.remove(slot),
-            (Note::Truncated { end }, Some(partition)) => partition.replay_cut(end, is_noted),
-            (Note::Started { start }, Some(partition)) => partition.replay_start(start, is_noted),
-            (_, None) => {}
+        match note {
+            Note::Dropped => self.partitions.remove(slot),
+            Note::Truncated { end } => {
+                self.partitions.get_mut(slot).into_iter().for_each(|p| p.replay_cut(end, is_noted))
+            }
+            // This is the first entry of a replica that began where its leader's log starts.
+            Note::Started { start } => {
+                self.recovering(slot).into_iter().for_each(|p| p.replay_start(start, is_noted))
+            }
         }
     }
 

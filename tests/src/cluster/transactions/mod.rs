@@ -305,7 +305,7 @@ impl Workload {
             }
             (Role::Consumer(consumer), Answer::Read(Err(error))) => consumer.on_error(error, cx.config)?,
             (Role::Deleter { partition, before }, Answer::Deleted(Ok(_))) => {
-                cx.judge.deletions.on_answered(*partition, *before);
+                cx.judge.on_deleted(*partition, *before);
                 rest_max *= 4;
             }
             _ => {}
