@@ -101,16 +101,18 @@ impl Cluster {
 
     pub fn start(&mut self, at: At, files: BTreeMap<FileName, Vec<u8>>) {
         let mut config = Rig::config(at.0, at.1, self.tail_bytes_max, self.replication);
-        let shard = if self.repairing.contains(&at.0) {
+        if !self.repairing.is_empty() {
             // A few records fill a journal file.
             config.storage.journal = JournalConfig {
                 file_bytes: 64 * 1024,
                 batch_bytes_max: 16 * 1024,
                 chunk_bytes_max: 8 * 1024,
-                on_damage: OnDamage::Repair,
                 ..config.storage.journal
             };
             config.storage.cleaner.batch_bytes_max = config.storage.journal.batch_bytes_max;
+        }
+        let shard = if self.repairing.contains(&at.0) {
+            config.storage.journal.on_damage = OnDamage::Repair;
             Shard::new(config, Echo { is_ready: true }).with_repair(self.scrub_every)
         } else {
             Shard::new(config, Echo { is_ready: true })

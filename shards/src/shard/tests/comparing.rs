@@ -6,11 +6,11 @@ use super::world::*;
 use super::*;
 use crate::repair::RepairState;
 
-/// Returns a cluster that is down, with A and B in the ELR. A has lost the last two of ten records, and cannot tell.
+/// Returns a cluster that is down, with A and B in the ELR. A has lost the last four of ten records, and cannot tell.
 fn with_a_short_log() -> World {
     let mut world = World::new(Kept::Journal, 10);
     world.crash(&[C, B, A]);
-    world.harm_journal(A, &numbered(8), Harm::Zeroed);
+    world.harm_journal(A, &numbered(6), Harm::Zeroed);
     world
 }
 
@@ -64,6 +64,49 @@ fn an_older_copy_of_any_files_on_the_elected_node_costs_no_record() {
             world.assert_whole();
         }
     }
+}
+
+#[test]
+fn a_hole_near_the_unreplicated_end_of_the_longest_log_needs_no_operator() {
+    // The others end at 10, and their disks know a high watermark of 8.
+    for (at, is_new_epoch) in [(9, false), (9, true), (10, false), (11, true)] {
+        for up in [&[A, B, C][..], &[B, C, A], &[A, B]] {
+            println!("{at}, in a new epoch: {is_new_epoch}, {up:?} start");
+            let mut world = World::new(Kept::Journal, 10);
+            world.cut_off(A);
+            if is_new_epoch {
+                world.lead(A);
+            }
+            for number in 10..14 {
+                world.produce(Acks::Leader, keyed(&numbered(number))).unwrap();
+            }
+            world.crash(&[C, B, A]);
+            world.cut_off.clear();
+            world.harm_journal(A, &numbered(at), Harm::Record);
+            world.start_up(up);
+            world.pass(if up.len() == 3 { 2 * SECOND } else { 2 * WAIT });
+            let read = world.consume().unwrap();
+            assert!(read.starts_with(&world.written), "{read:?}");
+            world.written = read;
+            world.start_up(&ALL[up.len()..]);
+            world.assert_whole();
+        }
+    }
+}
+
+#[test]
+fn the_longest_log_is_repaired_from_the_end_of_shorter_ones_that_are_damaged_too() {
+    let mut world = World::new(Kept::Journal, 10);
+    world.cut_off(A);
+    world.produce(Acks::Leader, keyed("unreplicated")).unwrap();
+    world.written.push("unreplicated".into());
+    world.crash(&[C, B, A]);
+    world.cut_off.clear();
+    for (node, number) in [(A, 9), (B, 2), (C, 4)] {
+        world.harm_journal(node, &numbered(number), Harm::Record);
+    }
+    world.start_up(&ALL);
+    world.assert_whole();
 }
 
 /// This is figure 8 of the Raft paper.
@@ -186,12 +229,12 @@ fn committed_records_are_set_aside_before_a_leader_that_has_gone_on_has_them_tru
     let mut world = with_a_short_log();
     world.start_up(&[A]);
     world.pass(WAIT + SECOND);
-    assert_eq!(world.produce(Acks::Leader, keyed("other")), Ok(8));
+    assert_eq!(world.produce(Acks::Leader, keyed("other")), Ok(6));
     world.start_up(&[B, C]);
     world.pass(3 * SECOND);
     for node in [B, C] {
-        // The high watermark on disk is that before the last append, although record 9 was acknowledged.
-        assert_eq!(world.repair_stats(node).set_aside_offsets, 2);
+        // The high watermark on disk lags behind the last records that were acknowledged.
+        assert_eq!(world.repair_stats(node).set_aside_offsets, 4);
         let is_aside = |file: &FileName| file.to_string().contains(".set-aside/");
         let aside: Vec<u8> = world
             .files(node)
@@ -199,9 +242,9 @@ fn committed_records_are_set_aside_before_a_leader_that_has_gone_on_has_them_tru
             .filter(|(file, _)| is_aside(file))
             .flat_map(|(_, bytes)| bytes.clone())
             .collect();
-        assert_eq!([7, 8, 9].map(|number| find(&aside, &numbered(number)).is_some()), [false, true, true]);
+        assert_eq!([5, 6, 9].map(|number| find(&aside, &numbered(number)).is_some()), [false, true, true]);
     }
-    world.written.splice(8.., ["other".into()]);
+    world.written.splice(6.., ["other".into()]);
     world.assert_whole();
 }
 

@@ -5,7 +5,7 @@ use super::harm::*;
 use super::transactions::P;
 use super::world::*;
 use super::*;
-use crate::repair::Directive;
+use crate::repair::{Directive, RepairState};
 use crate::transaction::Outcome::Abort;
 
 /// Returns a cluster with 35 records that only the segments hold.
@@ -191,7 +191,7 @@ fn a_leader_whose_hole_is_not_repaired_at_once_passes_the_lead_to_a_whole_replic
     world.pass(SECOND);
     assert_eq!((world.leader(), world.state.isr.len()), (C, 3));
     world.held.clear();
-    world.pass(5 * SECOND);
+    world.pass(6 * SECOND);
     world.assert_whole();
 }
 
@@ -264,4 +264,66 @@ fn the_scrubber_reads_each_segment_once_in_a_round_and_finds_a_flipped_bit() {
     world.pass(ROUND);
     assert_eq!(world.repair_stats(B).repairs, 3);
     world.assert_whole();
+}
+
+#[test]
+fn a_repair_that_waits_for_an_answer_holds_up_neither_a_stop_nor_a_removal() {
+    for stops in [true, false] {
+        let mut world = checkpointed();
+        world.held = [(A, C)].into();
+        world.harm_segment(C, &numbered(14), Harm::Record);
+        world.verify(&[C]);
+        assert!(matches!(world.repair_stats(C).replicas[0].state, RepairState::Rewriting { percent: 40 }));
+        if stops {
+            world.rig(C).handle(Input::Control(FromControl::Stop { deadline: WAIT }));
+            world.pass(SECOND);
+            assert_eq!(world.rig(C).shard.stop, Stop::Done);
+            world.crash(&[C]);
+            world.start_up(&[C]);
+        } else {
+            world.reassign(&[A, B]);
+            world.pass(SECOND);
+            assert!(!world.files(C).keys().any(|file| matches!(file, FileName::Segment(_))));
+            world.reassign(&ALL);
+        }
+        world.held.clear();
+        world.assert_whole();
+    }
+}
+
+#[test]
+fn a_batch_within_which_the_log_begins_is_repaired() {
+    for (harm, has_checkpoint) in [(Harm::Record, true), (Harm::Removed, true), (Harm::Removed, false)] {
+        let mut world = World::new(Kept::Segments, 3);
+        let batch = BatchBuilder::new().record(1000, None, Some(b"gone")).record(1000, None, Some(b"first"));
+        assert_eq!(world.produce(Acks::All, batch.build()), Ok(3));
+        world.written = vec!["gone".into(), "first".into()];
+        world.delete_before(4);
+        for round in 0..4 {
+            world.write_numbered(5 + 15 * round..20 + 15 * round);
+            world.verify(&ALL);
+        }
+        world.crash(&[A]);
+        world.harm_segment(A, "first", harm);
+        world.files(A).retain(|file, _| has_checkpoint || *file != FileName::Checkpoint);
+        world.start_up(&[A]);
+        world.verify(&[A]);
+        world.assert_whole();
+    }
+}
+
+#[test]
+fn a_compacted_log_that_loses_only_its_checkpoint_is_whole() {
+    for replicas in [&[A][..], &ALL] {
+        let mut world = World::of(Kept::Compacted, 0, replicas, |_| {});
+        for text in ["d=deleted", "a=kept", "d=", "b=kept"] {
+            world.write(text);
+            world.churn();
+            world.verify(replicas);
+        }
+        world.crash(&[A]);
+        world.files(A).remove(&FileName::Checkpoint);
+        world.start_up(&[A]);
+        world.assert_table(&["a=kept", "b=kept"]);
+    }
 }

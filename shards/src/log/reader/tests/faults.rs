@@ -58,7 +58,9 @@ fn what_lies_behind_damage_is_served_by_way_of_the_index() {
     // Damages the frame to which the index entry leads.
     rig.files.get_mut(&FileName::Segment(name)).unwrap()[entry.position as usize + 2] ^= 4;
     for _ in 0..2 {
-        let fault = rig.read(&log, ask(entry.offset.0 + 1, 600)).unwrap_err();
+        let behind = ask(entry.offset.0 + 1, 600);
+        check_answer(&log, behind, &rig.read(&log, behind).unwrap());
+        let fault = rig.read(&log, ask(entry.offset.0, 600)).unwrap_err();
         let expected = ReadFault::Damaged {
             partition: log.partition,
             offset: entry.offset,
