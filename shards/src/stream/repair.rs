@@ -35,6 +35,8 @@ pub(crate) struct Standing {
     /// Whether its producers and transactions are incomplete.
     pub is_blind: bool,
     pub has_holes: bool,
+    /// Whether it was elected, and could not get the records without which it cannot lead.
+    pub is_beyond_repair: bool,
 }
 
 /// What a leader tells a follower before it accepts the subscription, and again when it changes.
@@ -102,7 +104,7 @@ impl Encoder {
                     [s.log_start, s.log_end, s.high_watermark, s.cleaned]
                         .iter()
                         .for_each(|o| out.put_u64(o.0));
-                    let flags = [s.is_proven, s.is_suspect, s.is_blind, s.has_holes];
+                    let flags = [s.is_proven, s.is_suspect, s.is_blind, s.has_holes, s.is_beyond_repair];
                     out.put_u8((0..).zip(flags).map(|(bit, is_set)| u8::from(is_set) << bit).sum());
                 }
                 Repair::Terms(t) => {
@@ -142,7 +144,8 @@ impl<M: Message> Message for WithRepair<M> {
                 let (log_start, log_end, high_watermark, cleaned) =
                     (f.offset()?, f.offset()?, f.offset()?, f.offset()?);
                 let flags = f.u8()?;
-                let [is_proven, is_suspect, is_blind, has_holes] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
+                let [is_proven, is_suspect, is_blind, has_holes, is_beyond_repair] =
+                    [1, 2, 4, 8, 16].map(|bit| flags & bit != 0);
                 if log_start > log_end || high_watermark > log_end {
                     return Err(StreamError::Impossible("a log start or high watermark above the log end"));
                 }
@@ -157,6 +160,7 @@ impl<M: Message> Message for WithRepair<M> {
                     is_suspect,
                     is_blind,
                     has_holes,
+                    is_beyond_repair,
                 })
             }
             33 => Repair::Terms(Terms {

@@ -18,7 +18,8 @@ impl Replicas {
         // While this replica takes records from others, no tombstone that they need may go.
         let is_whole = !standing.is_blind && damage.is_none_or(|damage| damage.holes.is_empty());
         let cleaned = if is_whole { self.storage.cleaned(slot) } else { Offset::ZERO };
-        Standing { cleaned, is_suspect, has_holes, ..standing }
+        let is_beyond_repair = self.beyond_repair.contains(&slot);
+        Standing { cleaned, is_suspect, has_holes, is_beyond_repair, ..standing }
     }
 
     /// Returns the replica that recovery is restoring, which it creates if the checkpoint had none.

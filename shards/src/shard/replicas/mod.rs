@@ -108,6 +108,8 @@ pub struct Replicas {
     pub repair_reads: VecDeque<(Slot, RepairRead, Result<Vec<Bytes>, ReadFault>)>,
     /// The replicas that lack records which no other replica has.
     pub unrepairable: BTreeSet<Slot>,
+    /// See [`Standing::is_beyond_repair`](crate::stream::Standing::is_beyond_repair).
+    pub beyond_repair: BTreeSet<Slot>,
     pub stats: ShardStats,
     pub tracer: tracer::Tracer,
 }
@@ -141,6 +143,7 @@ impl Replicas {
             mail: VecDeque::new(),
             repair_reads: VecDeque::new(),
             unrepairable: BTreeSet::new(),
+            beyond_repair: BTreeSet::new(),
             tracer: tracer::Tracer::default(),
             stats: ShardStats {
                 append_latency: histogram(),
@@ -302,6 +305,7 @@ impl Replicas {
         self.timers.cancel(Timer::Producers(slot));
         self.partitions.remove(slot);
         self.unrepairable.remove(&slot);
+        self.beyond_repair.remove(&slot);
         self.finish_deletions();
         // This is refused only if the shard's log has failed. In that
         // case the next start finds an unassigned log and removes it.

@@ -201,6 +201,21 @@ impl Replication {
         }
     }
 
+    /// Lets a candidate whose repair has failed give way to a whole replica. Returns whether it does.
+    pub(super) fn gives_way(&mut self, replicas: &mut Replicas, slot: Slot, is_hopeless: bool) -> bool {
+        if self
+            .candidacies
+            .all
+            .get(&slot)
+            .is_none_or(|candidate| !is_hopeless && self.now < candidate.overdue_at)
+        {
+            return false;
+        }
+        replicas.beyond_repair.insert(slot);
+        self.decide(replicas, slot);
+        self.candidacies.all.get(&slot).is_some_and(|candidate| candidate.handover.is_some())
+    }
+
     fn voters(&self, replicas: &Replicas, slot: Slot) -> Vec<Voter> {
         let (assignment, candidate) = (&self.candidacies.leads[&slot], &self.candidacies.all[&slot]);
         let node = replicas.partitions[slot].node();

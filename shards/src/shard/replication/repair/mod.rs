@@ -136,6 +136,7 @@ impl Replication {
         } else if was_damaged {
             self.forget_repair(slot);
             replicas.unrepairable.remove(&slot);
+            replicas.beyond_repair.remove(&slot);
             self.log_event(Kind::Repaired, format_args!("{}: the log is whole again", replicas.named(id)));
         }
         match self.subscription(slot) {
@@ -212,7 +213,7 @@ impl Replication {
         repair.rests_until = repair.rests_until.max(self.now + PASS_WAIT_MIN);
         let (is_hopeless, due) =
             (std::mem::take(&mut repair.is_hopeless), repair.rests_until.max(self.now + wait));
-        if is_hopeless {
+        if !self.gives_way(replicas, slot, is_hopeless) && is_hopeless {
             self.on_unrepairable(replicas, slot);
         }
         // Without other replicas, only an operator can change anything.
