@@ -26,9 +26,10 @@ impl Replication {
         agrees: bool,
     ) {
         let partition = &replicas.partitions[slot];
-        let is_anchored = want.anchor.is_some()
-            && want.to < partition.log_end()
-            && partition.epoch_of(want.to) == want.anchor;
+        // A shorter log that ends in the same leader epoch is a prefix of the other.
+        let epoch =
+            if want.to < partition.log_end() { partition.epoch_of(want.to) } else { partition.position().1 };
+        let is_anchored = want.anchor.is_some() && epoch == want.anchor;
         let below = if agrees || is_anchored { partition.log_end() } else { partition.high_watermark() };
         let knows_aborted = want.from >= want.cleaned
             || (partition.derived_end().is_none() && partition.high_watermark() >= want.cleaned);
