@@ -113,7 +113,8 @@ fn the_longest_log_is_repaired_from_the_end_of_shorter_ones_that_are_damaged_too
 #[test]
 fn a_record_that_a_later_leader_committed_outranks_an_older_disk_with_a_record_of_a_later_epoch() {
     for (witness, other) in [(A, B), (B, A)] {
-        for has_checkpoint in [false, true] {
+        // After a crash the joined epoch comes from the journal, and after a stop from the checkpoint.
+        for go_down in [World::crash, World::stop] {
             let mut world = World::new(Kept::Journal, 1);
             [A, C].into_iter().for_each(|node| world.cut_off(node));
             world.produce(Acks::Leader, keyed("committed")).unwrap();
@@ -125,12 +126,11 @@ fn a_record_that_a_later_leader_committed_outranks_an_older_disk_with_a_record_o
             world.pass(3 * SECOND);
             world.written.push("committed".into());
             assert_eq!(world.consume().unwrap(), world.written);
-            world.verify(if has_checkpoint { &ALL } else { &[] });
-            world.crash(&[other, witness, C]);
+            go_down(&mut world, &[other, witness, C]);
             *world.files(C) = old;
             world.start_up(&[C, witness]);
             world.pass(SECOND);
-            assert_eq!(world.leader(), witness, "with a checkpoint: {has_checkpoint}");
+            assert_eq!(world.leader(), witness);
             world.start_up(&[other]);
             world.assert_whole();
         }

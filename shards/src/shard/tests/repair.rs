@@ -196,6 +196,22 @@ fn a_leader_whose_hole_is_not_repaired_at_once_passes_the_lead_to_a_whole_replic
 }
 
 #[test]
+fn a_leader_drops_damaged_records_that_no_follower_ever_had_and_begins_a_new_epoch() {
+    let mut world = World::new(Kept::Segments, 5);
+    world.crash(&[B, C]);
+    for number in 5..9 {
+        world.produce(Acks::Leader, keyed(&numbered(number))).unwrap();
+    }
+    world.harm_segment(A, &numbered(6), Harm::Record);
+    world.start_up(&[B, C]);
+    world.pass(3 * SECOND);
+    world.written.push(numbered(5));
+    world.write("other");
+    assert!(world.state.leader_epoch > LeaderEpoch(0));
+    world.assert_whole();
+}
+
+#[test]
 fn a_hole_whose_records_are_deleted_needs_no_repair() {
     let mut world = checkpointed();
     ALL.into_iter().for_each(|node| world.harm_segment(node, &numbered(14), Harm::Record));
@@ -275,10 +291,7 @@ fn a_repair_that_waits_for_an_answer_holds_up_neither_a_stop_nor_a_removal() {
         world.verify(&[C]);
         assert!(matches!(world.repair_stats(C).replicas[0].state, RepairState::Rewriting { percent: 40 }));
         if stops {
-            world.rig(C).handle(Input::Control(FromControl::Stop { deadline: WAIT }));
-            world.pass(SECOND);
-            assert_eq!(world.rig(C).shard.stop, Stop::Done);
-            world.crash(&[C]);
+            world.stop(&[C]);
             world.start_up(&[C]);
         } else {
             world.reassign(&[A, B]);

@@ -13,13 +13,13 @@ fn a_follower_that_a_deletion_overtakes_keeps_no_transaction_open() {
     let mut world = World::new(Kept::Segments, 0);
     world.crash(&[C]);
     world.rig(A).send(P, 0, "a");
-    world.write_numbered(0..20);
+    world.write_numbered(0..15);
     world.rig(A).end(P, Commit);
-    world.write_numbered(20..25);
+    world.write_numbered(15..25);
     world.rig(A).handle(Input::Control(FromControl::CatchUpLimit(Some(300))));
     world.start_up(&[C]);
     world.pass(SECOND);
-    assert!((1..20).contains(&world.ends(C, 0).2), "C has the record and lacks its marker");
+    assert!((1..15).contains(&world.ends(C, 0).2), "C has the record and lacks its marker");
     world.delete_before(24);
     world.written.drain(..22);
     world.assert_whole();

@@ -213,6 +213,16 @@ impl World {
         }
     }
 
+    /// Stops the nodes cleanly, so that their checkpoints hold all that their journals held.
+    pub fn stop(&mut self, nodes: &[NodeId]) {
+        for &node in nodes {
+            self.rig(node).handle(Input::Control(FromControl::Stop { deadline: WAIT }));
+        }
+        self.pass(SECOND);
+        assert!(nodes.iter().all(|&node| self.rig(node).shard.stop == Stop::Done));
+        self.crash(nodes);
+    }
+
     fn boot(&mut self, node: NodeId) {
         let files = self.disks.remove(&node).expect("the node is down");
         self.restart(node, files);

@@ -37,6 +37,7 @@ impl World {
 fn a_successor_from_the_isr_keeps_it_and_one_from_outside_is_alone_in_it() {
     for (isr, to, expected) in [
         (&[1, 2, 3][..], 3, seen(3, &[1, 2, 3], &[])),
+        (&[1, 2], 1, seen(1, &[1, 2], &[])),
         (&[1, 2], 3, seen(3, &[3], &[1, 2])),
         (&[1], 2, seen(2, &[2], &[1, 3])),
     ] {
