@@ -5,9 +5,7 @@
 //! them, and neither can a replica itself: a journal that lost its end looks like one whose last write was torn. One
 //! damaged node is outvoted as soon as two of them have answered.
 
-use std::ops::Range;
-
-use crate::ids::{LeaderEpoch, NodeId, Offset};
+use crate::ids::{NodeId, Offset};
 use crate::stream::Standing;
 
 /// One replica of the partition, as the elected one sees it.
@@ -50,20 +48,10 @@ pub(crate) fn lacks_committed(log: &Standing, other: &Standing) -> bool {
         || (log.log_end < other.high_watermark && log.last_epoch <= other.last_epoch)
 }
 
-/// Whether `own` may be truncated at a `hole`, if a commit takes two replicas (rule R43). `epoch` is that of the record
-/// behind the hole. If no other replica has that record, it is not committed, and what is committed of the hole is in
-/// another log.
-pub(crate) fn may_cut(
-    own: &Standing,
-    hole: &Range<Offset>,
-    epoch: Option<LeaderEpoch>,
-    others: &[Standing],
-) -> bool {
-    let is_apart = |log: &Standing| {
-        log.log_end <= hole.start || (!log.has_holes && (log.log_end <= hole.end || log.last_epoch < epoch))
-    };
-    others.iter().all(|log| is_apart(log) && !log.is_suspect)
-        && others.iter().any(|log| log.log_end.max(hole.start) >= own.high_watermark)
+/// Whether a leader's records from `hole` on cannot have been committed, if that takes two replicas (rule R43).
+pub(crate) fn is_uncommitted(own: &Standing, hole: Offset, others: &[Standing]) -> bool {
+    let lacks_it = |log: &Standing| log.log_end <= hole && !log.is_suspect;
+    own.high_watermark <= hole && !others.is_empty() && others.iter().all(lacks_it)
 }
 
 /// `voters` begins with the elected replica.
@@ -107,6 +95,7 @@ pub(crate) fn decide(voters: &[Voter], patience: Patience) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::LeaderEpoch;
 
     fn log(joined: u32, log_end: u64) -> Standing {
         let epoch = Some(LeaderEpoch(joined));
@@ -192,16 +181,13 @@ mod tests {
     }
 
     #[test]
-    fn a_log_is_cut_at_a_hole_only_if_no_committed_record_goes_with_that() {
-        let (hole, epoch) = (Offset(5)..Offset(7), Some(LeaderEpoch(2)));
+    fn records_that_no_other_replica_has_reached_are_uncommitted() {
         let own = |committed| Standing { high_watermark: Offset(committed), ..log(2, 9) };
-        assert!(may_cut(&own(5), &hole, epoch, &[log(2, 5), log(1, 3)]));
-        assert!(may_cut(&own(7), &hole, epoch, &[log(2, 7), log(1, 20)]));
-        assert!(!may_cut(&own(5), &hole, epoch, &[log(2, 8), log(1, 3)]), "the records behind are shared");
-        assert!(!may_cut(&own(7), &hole, epoch, &[log(2, 5), log(2, 5)]), "the hole was committed");
-        assert!(!may_cut(&own(5), &hole, epoch, &[Standing { has_holes: true, ..log(2, 7) }]));
-        assert!(!may_cut(&own(5), &hole, epoch, &[suspect(log(2, 5)).unwrap()]));
-        assert!(!may_cut(&own(5), &hole, epoch, &[]));
+        assert!(is_uncommitted(&own(5), Offset(5), &[log(2, 5), log(1, 3)]));
+        assert!(!is_uncommitted(&own(5), Offset(5), &[log(2, 6), log(1, 3)]));
+        assert!(!is_uncommitted(&own(6), Offset(5), &[log(2, 5), log(2, 5)]));
+        assert!(!is_uncommitted(&own(5), Offset(5), &[suspect(log(2, 5)).unwrap()]));
+        assert!(!is_uncommitted(&own(5), Offset(5), &[]));
     }
 
     #[test]

@@ -5,7 +5,6 @@
 //! describe their logs with that. The candidate keeps the subscriptions waiting until it has decided.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::time::Duration;
 
 use super::bursts::Kind;
@@ -322,40 +321,32 @@ impl Replication {
         }
     }
 
-    /// Truncates an elected replica's log at a hole that nobody supplies, if that removes no committed record that only
-    /// this log has (rule R43). Returns whether it did.
-    pub(super) fn cut_unshared(&mut self, replicas: &mut Replicas, slot: Slot, hole: &Range<Offset>) -> bool {
-        let Some(assignment) = self.candidacies.leads.get(&slot).cloned() else { return false };
-        let answers = self.candidacies.all.get(&slot).into_iter().flat_map(|candidate| &candidate.answers);
-        let others: Vec<Standing> =
-            answers.map(Answer::position).chain(self.standings(slot).map(|(_, log)| log)).collect();
+    /// Truncates a leader's log at a hole that no follower has reached, and that would stop them all (rule R43). Returns
+    /// whether it did.
+    pub(super) fn cut_uncommitted(&mut self, replicas: &mut Replicas, slot: Slot, hole: Offset) -> bool {
         let partition = &replicas.partitions[slot];
-        let (node, leads, end) = (partition.node(), partition.is_leader(), partition.log_end());
-        let Some(registration) = self.nodes.get(&node).map(|own| own.epoch) else { return false };
-        // A leader does not compare again, so the others must lack the hole too.
-        let unshared = if leads { hole.start..hole.start } else { hole.clone() };
-        let epoch = partition.epoch_of(hole.end).filter(|_| !leads);
+        let (node, end) = (partition.node(), partition.log_end());
+        let others: Vec<Standing> = self.standings(slot).map(|(_, log)| log).collect();
+        let (Some(assignment), Some(own)) = (self.candidacies.leads.get(&slot), self.nodes.get(&node)) else {
+            return false;
+        };
         if assignment.config.isr_min < 2
             || others.len() + 1 < assignment.replicas.len()
             || !self.may_succeed(node)
-            || !election::may_cut(&replicas.standing(slot), &unshared, epoch, &others)
+            || !election::is_uncommitted(&replicas.standing(slot), hole, &others)
         {
             return false;
         }
-        if leads {
-            // An offset is given out once in a leader epoch, so this replica asks for the next one.
-            let epochs = (assignment.leader_epoch, assignment.partition_epoch);
-            let handover = Handover::new(assignment.partition, epochs, (node, registration));
-            self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
-            let candidate = Candidate { handover: Some(handover), ..Candidate::new(Vec::new(), self.now) };
-            self.candidacies.all.insert(slot, candidate);
-            self.hand_over(slot, handover);
-        }
-        let (name, start) = (replicas.named(assignment.partition), hole.start);
-        tracing::warn!(
-            "{name}: truncating from {end} to {start}, where this log is damaged; other replicas have all that was committed"
-        );
-        self.cut(replicas, slot, start)
+        let name = replicas.named(assignment.partition);
+        tracing::warn!("{name}: truncating from {end} to {hole}, where this log is damaged; none of that was committed");
+        // An offset is given out once in a leader epoch, so this replica asks for the next one.
+        let epochs = (assignment.leader_epoch, assignment.partition_epoch);
+        let handover = Handover::new(assignment.partition, epochs, (node, own.epoch));
+        self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
+        let candidate = Candidate { handover: Some(handover), ..Candidate::new(Vec::new(), self.now) };
+        self.candidacies.all.insert(slot, candidate);
+        self.hand_over(slot, handover);
+        self.cut(replicas, slot, hole)
     }
 
     /// Passes the lead to a whole member of the ISR, if this replica still has a hole (rule R41).

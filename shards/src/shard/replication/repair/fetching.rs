@@ -135,7 +135,7 @@ impl Replication {
         let job = self.repairs.job.as_mut().expect("the caller found it");
         let (slot, Asking { range, hears_all, resumes, .. }) =
             (job.slot, job.asking.take().expect("it asked"));
-        if hears_all && self.cut_unshared(replicas, slot, &range) {
+        if hears_all && self.cut_uncommitted(replicas, slot, range.start) {
             return replicas.storage.cancel_rewrite();
         }
         let job = self.repairs.job.as_mut().expect("the caller found it");
