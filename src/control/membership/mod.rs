@@ -1,7 +1,7 @@
 //! Decides the Raft leader's next membership change for the metadata log, mainly which nodes are voters.
 //!
 //! This module runs on the Raft leader's control core and is pure. [`next`] looks at the current members and returns
-//! one change, or none when nothing is to be done; the driver makes the change and calls [`next`] again. The result
+//! one change, or none when nothing is to be done; the `Roster` has it made and calls [`next`] again. The result
 //! depends on the arguments alone, so a new leader continues where the old one stopped. The module never proposes a set
 //! of voters without a live majority.
 //!
@@ -13,13 +13,25 @@
 //! 4. The number of voters is odd, because `2n` voters tolerate no more failures than `2n - 1`.
 //! 5. Otherwise, the voters stay unchanged.
 
+mod action;
 pub mod change;
+mod facts;
+mod requests;
+mod roster;
+#[cfg(test)]
+mod sim;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use highwater_shards::ids::NodeId;
 
+#[doc(hidden)]
+pub use self::{
+    action::Action,
+    facts::{Facts, LogMember, LogState, VACANT, disk_beside, share_logs},
+    roster::{Input, Output, Roster, Ticket},
+};
 use super::forming::wire::{Joining, Refused};
 use super::forming::{ClusterId, Member};
 use highwater_metadata::image::{DiskId, Endpoint};

@@ -301,3 +301,11 @@ fn random_clusters_come_to_rest_with_a_live_majority() {
         }
     }
 }
+
+#[test]
+fn a_removal_waits_while_the_majority_depends_on_a_silent_voter() {
+    let asked = |view: &View| requests::removal(view, &Default::default(), NodeId(2), false).err();
+    assert_eq!(asked(&view(&[1, 2, 3], &[])), None);
+    let one_is_silent = view(&[1, 2, 3], &[]).with(3, |node| node.silent = HEARD_WITHIN);
+    assert!(asked(&one_is_silent).is_some_and(|unchanged| unchanged.try_again));
+}

@@ -1,0 +1,150 @@
+//! The next step of an operator's request to remove or replace a node, and the answer to a node that returns.
+//!
+//! This module runs on the Raft leader's control core and is pure. Every step follows from the committed state, so a
+//! request that is repeated at a new leader goes on where the old one stopped.
+//!
+//! A replacement takes the node's old disk out of the Raft group, because a new disk has forgotten the node's votes.
+//! Before that, it tries to record in the metadata that the disk is lost:
+//!
+//! - If that succeeds, other nodes have all records. The node may return with any disk.
+//! - If the node alone has all records of some partition, the metadata refuses. The node then stays eligible to lead,
+//!   and a [vacancy](VACANT) keeps its place for a disk that has its partition logs.
+
+use highwater_metadata::apply::Outcome;
+use highwater_metadata::command::Command;
+use highwater_metadata::image::{DiskId, Image};
+use highwater_metadata::request::{NodeChange, Why};
+use highwater_shards::ids::NodeId;
+
+use super::action::Action;
+use super::change::{Changed, Unchanged};
+use super::facts::{Facts, VACANT, share_logs};
+use super::{Admission, HEARD_WITHIN, Obstacle, View, admit};
+use crate::forming::wire::{Joining, Refused};
+use crate::forming::{ClusterId, Member};
+
+pub(super) enum Removal {
+    /// The node leads, and has to transfer the leadership first.
+    HandOver,
+    /// The metadata has to change before the node leaves the Raft group.
+    Record(NodeChange),
+    Leave,
+}
+
+pub(super) fn removal(view: &View, image: &Image, node: NodeId, force: bool) -> Result<Removal, Unchanged> {
+    let info = image.nodes.get(&node);
+    if force && image.serves(node) {
+        let why = format!("node {node} is running: only a dead node can be removed by force");
+        return Err(Unchanged::refused(why));
+    }
+    if force
+        && let (_, Outcome::NodeRemoved(Err(refusal))) =
+            image.clone().try_out(&Command::RemoveNode { node, force })
+        && refusal.why != Why::UnknownNode
+    {
+        return Err(Unchanged::refused(refusal.message));
+    }
+    if info.is_none() || view.nodes.contains_key(&node) {
+        check_removal(view, node)?;
+    }
+    Ok(match info {
+        _ if node == view.leader => Removal::HandOver,
+        None => Removal::Leave,
+        Some(_) if !force => Removal::Record(NodeChange::Remove),
+        // The node stays in the image until the controller has moved its replicas to other nodes.
+        Some(info) if info.disk == DiskId::ANY => Removal::Record(NodeChange::GiveUpDisk),
+        Some(_) => Removal::Record(NodeChange::Fence),
+    })
+}
+
+/// Like [`View::check_removal`], but counts on no voter that is silent, even if it does not count as dead yet. If that
+/// voter has lost its disk, the change could never be committed, and nothing after it.
+fn check_removal(view: &View, node: NodeId) -> Result<(), Unchanged> {
+    view.check_removal(node).map_err(refusal)?;
+    let mut without = view.clone();
+    without.leaving.insert(node);
+    let voters = without.ideal_voters();
+    let heard = voters.iter().filter(|id| view.nodes[id].silent < HEARD_WITHIN).count();
+    match heard * 2 > voters.len() {
+        true => Ok(()),
+        false => Err(Unchanged::not_now(Obstacle::NoMajority(node).to_string())),
+    }
+}
+
+/// What came of recording that a node's disk is lost.
+#[derive(Debug)]
+pub(super) enum Loss {
+    Untried,
+    Recorded,
+    /// The node alone has some records. The text says how to give them up.
+    Refused(String),
+}
+
+pub(super) enum Replacement {
+    Record,
+    Act(Action),
+    Answer(Changed),
+}
+
+pub(super) fn replacement(view: &View, facts: Facts<'_>, node: NodeId, loss: &Loss) -> Replacement {
+    let Some(info) = facts.image.nodes.get(&node) else {
+        return Replacement::Answer(Err(refusal(Obstacle::NotAMember(node))));
+    };
+    let member = view.nodes.get(&node);
+    let is_heard = member.is_some_and(|member| member.silent < HEARD_WITHIN);
+    // A new leader takes every member for heard at first, also the old disk that its predecessor left in the group.
+    let has_answered = is_heard && facts.log.members[&node].silent.is_some();
+    if info.disk == DiskId::ANY && (member.is_none() || has_answered) {
+        let done =
+            format!("node {node} may come back under its id, with its partition logs or without: start it");
+        return Replacement::Answer(Ok(done));
+    }
+    let has_registered = matches!(loss, Loss::Recorded) && info.disk != DiskId::ANY;
+    if is_heard || !info.fenced || has_registered {
+        let why = format!("node {node} was heard just now: only a dead one is replaced");
+        return Replacement::Answer(Err(Unchanged::not_now(why)));
+    }
+    if let Some(unchanged) = member.and_then(|_| check_removal(view, node).err()) {
+        return Replacement::Answer(Err(unchanged));
+    }
+    match (loss, member) {
+        (Loss::Untried, _) => Replacement::Record,
+        (Loss::Refused(why), _) if info.disk == DiskId::NONE => {
+            Replacement::Answer(Err(Unchanged::refused(why)))
+        }
+        (Loss::Refused(why), Some(member)) if member.disk == VACANT => Replacement::Answer(Ok(format!(
+            "node {node} may come back under its id, but only with its partition logs: start it. If those are lost, \
+             note that {why}"
+        ))),
+        (_, Some(_)) => Replacement::Act(Action::Remove(node)),
+        (_, None) => Replacement::Act(Action::Add(Member { node, disk: VACANT, at: info.cluster.clone() })),
+    }
+}
+
+/// Like [`admit`], but knows the nodes that are being replaced. `was_here` says whether the node may ever have voted.
+pub(super) fn admission(
+    view: &View,
+    image: &Image,
+    cluster: ClusterId,
+    was_here: bool,
+    joining: &Joining,
+) -> Admission {
+    let Member { node, disk, .. } = joining.member;
+    let seat = view.nodes.get(&node).map(|member| member.disk);
+    let logs = image.nodes.get(&node).map(|info| info.disk);
+    // A majority of the others took the old disk out of the group, so a vote of the new disk can never count together
+    // with one of the old disk.
+    let is_awaited = seat == Some(VACANT) || (seat.is_none() && logs == Some(DiskId::ANY));
+    let has_logs = logs.is_some_and(|logs| logs == DiskId::ANY || share_logs(logs, disk));
+    match joining.cluster {
+        Some(theirs) if is_awaited && theirs == cluster => {
+            Admission::Refuse(Refused::DiskReplaced { node, known: VACANT })
+        }
+        None if seat == Some(VACANT) && has_logs => Admission::Move(joining.member.clone()),
+        _ => admit(cluster, &view.nodes, |_| was_here && !is_awaited, joining),
+    }
+}
+
+pub(super) fn refusal(obstacle: Obstacle) -> Unchanged {
+    Unchanged::refused(obstacle.to_string())
+}

@@ -1,0 +1,334 @@
+//! The state machine by which the Raft leader changes the members of the metadata log: it keeps the right voters, and
+//! carries out operators' requests.
+//!
+//! This module runs on the control core and is pure. It changes the members one step at a time. It stores nothing, so a
+//! new leader knows of no request until the operator repeats it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use highwater_metadata::request::{NodeChange, Refusal, Why};
+use highwater_shards::ids::NodeId;
+use highwater_shards::time::Instant;
+
+use super::action::Action;
+use super::change::{Change, Changed, Unchanged};
+use super::facts::{Facts, Tenure};
+use super::requests::{self, Loss, Removal, Replacement};
+use super::{Admission, DEAD_AFTER, Step, View, next};
+use crate::forming::wire::Joining;
+use crate::forming::{ClusterId, Member};
+use crate::liveness::Heard;
+
+/// Maximum number of operators' requests that are in progress at the same time.
+const REQUESTS_MAX: usize = 16;
+/// A replacement that takes longer is answered with a request to try again.
+pub(super) const REPLACE_TIME_MAX: Duration = Duration::from_secs(8);
+
+/// Identifies an operator's request, or a step that the leader takes by itself.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Ticket(u64);
+
+#[derive(Debug)]
+pub enum Input {
+    /// Due a few times a second, and when the leader changes or a node is reported dead.
+    Look,
+    Acted(Ticket, Result<(), String>),
+    Recorded(Ticket, Result<(), Refusal>),
+}
+
+#[derive(Debug)]
+pub enum Output {
+    /// Change the Raft group, and answer with [`Input::Acted`].
+    Act(Ticket, Action),
+    /// Change the metadata, and answer with [`Input::Recorded`] once the image shows the result.
+    Record(Ticket, NodeId, NodeChange),
+    /// Each request gets exactly one answer.
+    Answer(Ticket, Changed),
+    /// Pass this on to the failure detector.
+    Heard(Heard),
+}
+
+#[derive(Debug)]
+enum Pending {
+    Transfer(NodeId),
+    Removal(NodeId),
+    /// `loss` is `None` while the metadata is being changed.
+    Replacement {
+        node: NodeId,
+        loss: Option<Loss>,
+        deadline: Instant,
+    },
+}
+
+/// After each call, drain [`Self::poll_output`].
+#[derive(Debug)]
+pub struct Roster {
+    me: Member,
+    voters: Option<u32>,
+    /// The minimum election timeout of the metadata log.
+    patience: Duration,
+    tenure: Option<Tenure>,
+    /// The change of the members that is under way.
+    step: Option<Ticket>,
+    has_handed_over: bool,
+    /// The nodes that are to leave the Raft group. The metadata already says so.
+    leaving: BTreeSet<NodeId>,
+    pending: BTreeMap<Ticket, Pending>,
+    ticket_last: u64,
+    outputs: VecDeque<Output>,
+}
+
+impl Roster {
+    /// `voters` is the configured number of voters.
+    pub fn new(me: Member, voters: Option<u32>, patience: Duration) -> Self {
+        Self {
+            me,
+            voters,
+            patience,
+            tenure: None,
+            step: None,
+            has_handed_over: false,
+            leaving: BTreeSet::new(),
+            pending: BTreeMap::new(),
+            ticket_last: 0,
+            outputs: VecDeque::new(),
+        }
+    }
+
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    pub fn handle(&mut self, facts: Facts<'_>, input: Input) {
+        let view = self.view(facts);
+        match input {
+            Input::Look => return view.into_iter().for_each(|view| self.on_look(facts, view)),
+            Input::Acted(ticket, Ok(())) => self.on_acted(ticket, None),
+            // The next look tries again.
+            Input::Acted(ticket, Err(error)) => return self.on_acted(ticket, Some(error)),
+            Input::Recorded(ticket, result) => self.on_recorded(ticket, result),
+        }
+        if let Some(view) = view {
+            self.advance_replacements(facts, &view);
+        }
+    }
+
+    /// Takes an operator's request, and returns the ticket that its answer will have.
+    pub fn handle_change(&mut self, facts: Facts<'_>, change: &Change) -> Ticket {
+        let ticket = self.ticket();
+        let begun = match (self.view(facts), change) {
+            (_, Change::JoinThrough(_)) => Err(Unchanged::refused("this node is in a cluster already")),
+            (None, _) => Err(deposed()),
+            _ if self.pending.len() >= REQUESTS_MAX => {
+                Err(Unchanged::not_now("too many changes of the members are in progress"))
+            }
+            (Some(view), Change::TransferLeader(to)) => self.transfer(ticket, &view, *to),
+            (Some(view), Change::Remove(node) | Change::RemoveByForce(node)) => {
+                let force = matches!(change, Change::RemoveByForce(_));
+                requests::removal(&view, facts.image, *node, force)
+                    .and_then(|removal| self.remove(ticket, &view, *node, removal))
+            }
+            (Some(view), &Change::Replace(node)) => {
+                let (loss, deadline) = (Some(Loss::Untried), facts.now + REPLACE_TIME_MAX);
+                self.pending.insert(ticket, Pending::Replacement { node, loss, deadline });
+                self.advance_replacements(facts, &view);
+                Ok(())
+            }
+        };
+        if let Err(unchanged) = begun {
+            self.answer(ticket, Err(unchanged));
+        }
+        ticket
+    }
+
+    /// Decides about a node that asks to join, or announces itself. `was_here` says whether a node with its id may ever
+    /// have voted. An error says why the node has to ask again.
+    pub fn handle_joining(
+        &mut self,
+        facts: Facts<'_>,
+        cluster: ClusterId,
+        was_here: bool,
+        joining: &Joining,
+    ) -> Result<Admission, Unchanged> {
+        let view = self.view(facts).ok_or_else(deposed)?;
+        if self.replaced().any(|node| node == joining.member.node) {
+            return Err(Unchanged::not_now("the node is being replaced"));
+        }
+        Ok(requests::admission(&view, facts.image, cluster, was_here, joining))
+    }
+
+    /// Takes note of a new term. Returns the members if this node leads.
+    fn view(&mut self, facts: Facts<'_>) -> Option<View> {
+        let term = Some(facts.log.term).filter(|_| facts.log.leader == Some(self.me.node));
+        if term != self.tenure.as_ref().map(|tenure| tenure.term) {
+            self.tenure = term.map(|term| Tenure::new(term, facts.now));
+            (self.step, self.has_handed_over) = (None, false);
+            self.leaving.clear();
+            let ended = self.pending.iter().filter(|(_, pending)| !matches!(pending, Pending::Transfer(_)));
+            for ticket in Vec::from_iter(ended.map(|(ticket, _)| *ticket)) {
+                self.answer(ticket, Err(deposed()));
+            }
+        }
+        let nodes = self.tenure.as_mut()?.members(facts, self.me.node, self.patience);
+        self.leaving.retain(|node| nodes.contains_key(node));
+        Some(View {
+            leader: self.me.node,
+            nodes,
+            is_changing: self.step.is_some(),
+            is_joint: facts.log.is_joint,
+            voters: self.voters,
+            leaving: self.leaving.clone(),
+            is_full: facts.log.is_full,
+        })
+    }
+
+    fn on_look(&mut self, facts: Facts<'_>, view: View) {
+        self.advance_replacements(facts, &view);
+        if self.is_leader_in_name_only() {
+            return;
+        }
+        self.tenure.iter_mut().for_each(|tenure| tenure.log_silences(&view.nodes));
+        if self.step.is_none() {
+            let has_moved = view.nodes.get(&self.me.node).is_some_and(|here| here.at != self.me.at);
+            let action = match next(&view) {
+                _ if has_moved => Some(Action::Move(self.me.clone())),
+                Some(Step::SetVoters(voters)) => Some(Action::SetVoters(voters)),
+                Some(Step::TransferLeader(to)) => Some(Action::TransferLeader(to)),
+                Some(Step::Remove(node)) => Some(Action::Remove(node)),
+                None => None,
+            };
+            action.into_iter().for_each(|action| self.act(action));
+        }
+        // The controller moves the replicas off a node that is not listed, so one that is being replaced stays listed.
+        let mut silent: BTreeMap<NodeId, Duration> = self.replaced().map(|node| (node, DEAD_AFTER)).collect();
+        silent.extend(view.nodes.iter().map(|(node, seen)| (*node, seen.silent)));
+        let heard = Heard { patience: self.patience, silent: silent.into_iter().collect() };
+        self.outputs.push_back(Output::Heard(heard));
+    }
+
+    /// Whether this node has transferred its leadership but still looks like the leader. This happens when its disk has
+    /// no space to store the next term, because openraft then does not register the new leader.
+    fn is_leader_in_name_only(&self) -> bool {
+        self.has_handed_over && self.step.is_none()
+    }
+
+    fn transfer(&mut self, ticket: Ticket, view: &View, to: Option<NodeId>) -> Result<(), Unchanged> {
+        let nobody = || Unchanged::refused("there is no other voter that could lead");
+        let to = to.or_else(|| view.successor()).ok_or_else(nobody)?;
+        if to == view.leader {
+            self.answer(ticket, Ok(format!("node {to} leads already")));
+            return Ok(());
+        }
+        view.check_transfer(to).map_err(requests::refusal)?;
+        self.pending.insert(ticket, Pending::Transfer(to));
+        self.outputs.push_back(Output::Act(ticket, Action::TransferLeader(to)));
+        Ok(())
+    }
+
+    fn remove(&mut self, ticket: Ticket, view: &View, node: NodeId, how: Removal) -> Result<(), Unchanged> {
+        match how {
+            Removal::HandOver => {
+                if let Some(to) = view.successor().filter(|_| self.step.is_none()) {
+                    self.act(Action::TransferLeader(to));
+                }
+                let why =
+                    format!("node {node} is the metadata leader and has to transfer the leadership first");
+                return Err(Unchanged::not_now(why));
+            }
+            Removal::Record(change) => {
+                self.pending.insert(ticket, Pending::Removal(node));
+                self.outputs.push_back(Output::Record(ticket, node, change));
+            }
+            Removal::Leave => self.let_leave(ticket, node),
+        }
+        Ok(())
+    }
+
+    fn let_leave(&mut self, ticket: Ticket, node: NodeId) {
+        self.leaving.insert(node);
+        self.answer(ticket, Ok(format!("node {node} leaves the cluster")));
+    }
+
+    fn replaced(&self) -> impl Iterator<Item = NodeId> {
+        self.pending.values().filter_map(|pending| match pending {
+            Pending::Replacement { node, .. } => Some(*node),
+            Pending::Transfer(_) | Pending::Removal(_) => None,
+        })
+    }
+
+    fn advance_replacements(&mut self, facts: Facts<'_>, view: &View) {
+        for ticket in Vec::from_iter(self.pending.keys().copied()) {
+            let is_busy = self.step.is_some() || self.has_handed_over || view.is_joint;
+            let Some(Pending::Replacement { node, loss, deadline }) = self.pending.get_mut(&ticket) else {
+                continue;
+            };
+            match loss.as_ref().map(|loss| requests::replacement(view, facts, *node, loss)) {
+                // Until a step is committed, a new leader may undo what the members show already.
+                Some(Replacement::Answer(changed)) if !is_busy || changed.is_err() => {
+                    self.answer(ticket, changed)
+                }
+                _ if facts.now >= *deadline => {
+                    let why = "the members of the metadata log could not be changed in time";
+                    self.answer(ticket, Err(Unchanged::not_now(why)));
+                }
+                Some(Replacement::Record) => {
+                    *loss = None;
+                    self.outputs.push_back(Output::Record(ticket, *node, NodeChange::ReplaceDisk));
+                }
+                Some(Replacement::Act(action)) if !is_busy => self.act(action),
+                _ => {}
+            }
+        }
+    }
+
+    fn on_recorded(&mut self, ticket: Ticket, result: Result<(), Refusal>) {
+        match (self.pending.get_mut(&ticket), result) {
+            (None, _) => {}
+            (Some(Pending::Replacement { loss, .. }), Ok(())) => *loss = Some(Loss::Recorded),
+            (Some(Pending::Replacement { loss, .. }), Err(refusal)) if refusal.why == Why::NodeInUse => {
+                *loss = Some(Loss::Refused(refusal.message));
+            }
+            (Some(&mut Pending::Removal(node)), Ok(())) => self.let_leave(ticket, node),
+            (Some(Pending::Transfer(_)), _) => unreachable!("a transfer does not change the metadata"),
+            (Some(_), Err(refusal)) => self.answer(ticket, Err(refusal.into())),
+        }
+    }
+
+    fn on_acted(&mut self, ticket: Ticket, error: Option<String>) {
+        if let Some(&Pending::Transfer(to)) = self.pending.get(&ticket) {
+            let changed =
+                error.map_or_else(|| Ok(format!("node {to} leads")), |why| Err(Unchanged::not_now(why)));
+            return self.answer(ticket, changed);
+        }
+        if self.step.take_if(|step| *step == ticket).is_some() {
+            self.has_handed_over &= error.is_none();
+        }
+        if let Some(error) = error {
+            tracing::warn!("changing the members of the metadata log failed, retrying: {error}");
+        }
+    }
+
+    fn act(&mut self, action: Action) {
+        assert!(self.step.is_none(), "the members change one step at a time");
+        tracing::info!("changing the members of the metadata log: {action}");
+        let ticket = self.ticket();
+        self.step = Some(ticket);
+        self.has_handed_over |= matches!(action, Action::TransferLeader(_));
+        self.outputs.push_back(Output::Act(ticket, action));
+    }
+
+    fn answer(&mut self, ticket: Ticket, changed: Changed) {
+        self.pending.remove(&ticket);
+        self.outputs.push_back(Output::Answer(ticket, changed));
+    }
+
+    fn ticket(&mut self) -> Ticket {
+        self.ticket_last += 1;
+        Ticket(self.ticket_last)
+    }
+}
+
+fn deposed() -> Unchanged {
+    Unchanged::not_now("the metadata leader has just changed")
+}

@@ -1,0 +1,141 @@
+//! The invariants of the simulation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use highwater_metadata::image::DiskId;
+use highwater_shards::ids::NodeId;
+use highwater_shards::time::Instant;
+
+use super::{Planted, TICK, TOPIC, World};
+use crate::membership::change::Change;
+use crate::membership::roster::REPLACE_TIME_MAX;
+use crate::membership::{Action, DEAD_AFTER, HEARD_WITHIN, Ticket, VACANT};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Broken {
+    /// A new disk took the place of one that may have voted, and that a majority had not taken out.
+    ForgottenVotes,
+    /// The leader chose voters of whom it knew half to be dead.
+    DeadMajority,
+    /// The leader took out a member that no operator had dismissed, unless it was silent and to be replaced.
+    RemovedUnasked,
+    /// A node that had lost its partition logs leads a partition without having copied it.
+    EmptyLeader,
+    /// A replacement was reported as done, while the lost disk was still a member.
+    FalseAnswer,
+    /// A request to a node that kept running got no answer, or two.
+    Unanswered,
+    /// The faults have ended and the operators have repeated their requests, but the members are not as they should be.
+    Unsettled,
+}
+
+#[derive(Default)]
+pub(super) struct Checker {
+    /// The open requests of each node, and when they were made.
+    open: BTreeMap<(NodeId, Ticket), (Change, Instant)>,
+    /// The disk of each member at the last check, and since when it has that.
+    members: BTreeMap<NodeId, (DiskId, Instant)>,
+    /// The disks that the leader was seen taking out.
+    taken_out: BTreeSet<DiskId>,
+    pub vacancies_filled: u64,
+}
+
+impl Checker {
+    pub fn on_request(&mut self, at: NodeId, ticket: Ticket, change: Change, now: Instant) {
+        self.open.insert((at, ticket), (change, now));
+    }
+
+    pub fn on_crash(&mut self, node: NodeId) {
+        self.open.retain(|(at, _), _| *at != node);
+    }
+
+    pub fn waits_at(&self, node: NodeId) -> bool {
+        self.open.keys().any(|(at, _)| *at == node)
+    }
+}
+
+fn ensure(holds: bool, broken: Broken) -> Result<(), Broken> {
+    if holds { Ok(()) } else { Err(broken) }
+}
+
+impl World {
+    /// Returns for how long the leader has waited in vain for the member.
+    fn silence(&self, node: NodeId) -> Duration {
+        let seen = self.checker.members.get(&node).filter(|(disk, _)| *disk == self.log.members[&node]);
+        let known = seen.map_or(self.now, |(_, since)| *since).max(self.log.since);
+        self.now.since(self.log.heard.get(&node).copied().unwrap_or(known))
+    }
+
+    pub(super) fn check_action(&mut self, action: &Action) -> Result<(), Broken> {
+        let voters: Vec<NodeId> = match action {
+            Action::SetVoters(voters) => voters.iter().copied().collect(),
+            Action::Remove(node) => {
+                let disk = self.log.members[node];
+                let is_asked =
+                    self.checker.open.values().any(|(change, _)| *change == Change::Replace(*node));
+                let is_lost = is_asked && (disk == VACANT || self.silence(*node) >= HEARD_WITHIN);
+                ensure(is_lost || self.dismissed.contains(node), Broken::RemovedUnasked)?;
+                self.checker.taken_out.insert(disk);
+                self.log.voters().filter(|voter| voter != node).collect()
+            }
+            _ => return Ok(()),
+        };
+        // The leader may first see a member that never answers a tick later than the checker.
+        let slack = |node| if self.log.heard.contains_key(node) { Duration::ZERO } else { 2 * TICK };
+        let alive = voters.iter().filter(|node| self.silence(**node) < DEAD_AFTER + slack(*node)).count();
+        ensure(alive * 2 > voters.len(), Broken::DeadMajority)
+    }
+
+    pub(super) fn on_answer(&mut self, at: NodeId, ticket: Ticket, is_done: bool) -> Result<(), Broken> {
+        let (change, asked) = self.checker.open.remove(&(at, ticket)).ok_or(Broken::Unanswered)?;
+        match change {
+            Change::Remove(node) | Change::RemoveByForce(node) => {
+                self.dismissed.extend(is_done.then_some(node));
+                if self.planted == Planted::DropsAnswers {
+                    self.checker.on_request(at, ticket, change, asked);
+                }
+            }
+            Change::Replace(node) if is_done => {
+                let is_out = self.log.members.get(&node).is_none_or(|disk| *disk == VACANT);
+                ensure(is_out || self.log.heard.contains_key(&node), Broken::FalseAnswer)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_state(&mut self) -> Result<(), Broken> {
+        let Checker { members, taken_out, vacancies_filled, open } = &mut self.checker;
+        members.retain(|node, _| self.log.members.contains_key(node));
+        for (node, disk) in &self.log.members {
+            let known = members.entry(*node).or_insert((*disk, self.now));
+            if known.0 != *disk {
+                ensure(known.0 == VACANT || taken_out.contains(&known.0), Broken::ForgottenVotes)?;
+                ensure(!self.log.votes(*node), Broken::ForgottenVotes)?;
+                *vacancies_filled += u64::from(known.0 == VACANT);
+                *known = (*disk, self.now);
+            }
+        }
+        ensure(
+            open.values().all(|(_, asked)| self.now <= *asked + 4 * REPLACE_TIME_MAX),
+            Broken::Unanswered,
+        )?;
+        let leaders =
+            self.image.topic_by_id(TOPIC).unwrap().partitions.iter().filter_map(|state| state.leader);
+        let mut serving = leaders.filter(|node| self.answers(*node) && self.is_registered(*node));
+        ensure(serving.all(|node| !self.hosts[&node].is_empty), Broken::EmptyLeader)
+    }
+
+    /// Whether each node serves, has left as asked, or cannot return because records were lost with its disk.
+    pub(super) fn is_settled(&self) -> bool {
+        let is_done = |(node, host): (&NodeId, &super::Host)| match self.log.members.get(node) {
+            None => self.dismissed.contains(node) || !self.image.nodes.contains_key(node),
+            Some(&VACANT) => host.is_empty,
+            Some(_) => self.answers(*node) && self.is_registered(*node) && self.image.serves(*node),
+        };
+        let serving = self.hosts.keys().filter(|node| self.answers(**node)).count();
+        let has_voters = serving < 3 || self.log.voters().count() >= 3;
+        self.hosts.iter().all(is_done) && has_voters && self.checker.open.is_empty() && !self.log.is_joint()
+    }
+}
