@@ -1,13 +1,15 @@
 //! Hands out producer ids from blocks that the metadata log reserved for this node.
 //!
 //! This module runs on the control core and does no I/O. A restart discards the rest of a block, so that no id is
-//! handed out twice.
+//! handed out twice. An older copy of the metadata, such as a restored backup, reserves the same blocks again, and
+//! nothing in it can tell. So each start also puts a random tag into the upper bits of its ids.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use highwater_shards::ids::ProducerId;
 
+use highwater_groups::transactions::RESERVED_ID_BITS;
 use highwater_metadata::command::PRODUCER_ID_BLOCK;
 
 /// Another block is reserved when fewer ids than this are left, so that clients seldom wait for a reservation.
@@ -17,9 +19,15 @@ const LOW: u64 = 250;
 pub struct ProducerIds {
     blocks: VecDeque<Range<u64>>,
     reserving: bool,
+    tag: u64,
 }
 
 impl ProducerIds {
+    /// Fills the bits above the reserved number from `entropy`, except for the sign.
+    pub fn set_tag(&mut self, entropy: u32) {
+        self.tag = (u64::from(entropy) << RESERVED_ID_BITS) & (u64::MAX >> 1);
+    }
+
     /// Returns an unused id, or `None` when no reserved one is left.
     pub fn take(&mut self) -> Option<ProducerId> {
         let block = self.blocks.front_mut()?;
@@ -27,7 +35,7 @@ impl ProducerIds {
         if block.is_empty() {
             self.blocks.pop_front();
         }
-        Some(ProducerId(id))
+        Some(ProducerId(id ^ self.tag))
     }
 
     /// Whether another block should be reserved now. `waiting` is the number of requests that wait for an id.
@@ -53,6 +61,17 @@ impl ProducerIds {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_block_that_is_reserved_again_gives_other_ids_and_none_is_negative() {
+        let first = |entropy| {
+            let mut ids = ProducerIds::default();
+            ids.set_tag(entropy);
+            ids.on_reserved(Some(ProducerId(3000)));
+            i64::try_from(ids.take().unwrap().0).unwrap()
+        };
+        assert_ne!(first(1), first(u32::MAX));
+    }
 
     #[test]
     fn the_next_block_is_wanted_before_the_last_one_runs_out() {

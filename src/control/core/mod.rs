@@ -20,6 +20,7 @@ mod propose;
 mod publish;
 mod readiness;
 mod repair;
+mod restored;
 mod stop;
 mod transactions;
 

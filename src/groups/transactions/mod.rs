@@ -35,6 +35,9 @@ use crate::slot::{Commit, Heard, SLOT_NUMBERS, Slot, index_of, led_by};
 
 /// Number of unused producer ids that a coordinator keeps in reserve.
 const SPARE_IDS: usize = 8;
+/// The lower bits of a producer id, which hold the number that the metadata log reserved.
+#[doc(hidden)]
+pub const RESERVED_ID_BITS: u32 = 40;
 
 /// A numeric handle for a transactional id, valid while the id is loaded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -141,6 +144,7 @@ pub struct TxnCoordinator {
     last: u64,
     last_op: u64,
     ids: Vec<ProducerId>,
+    restored_at: ProducerId,
     timers: TimerTable<Timer>,
     replies: VecDeque<(AskId, TxnResult)>,
     markers: VecDeque<Markers>,
@@ -151,6 +155,12 @@ impl TxnCoordinator {
     /// Sets the current time; call this before any other method. `wall_ms` is the wall-clock time.
     pub fn set_time(&mut self, now: Instant, wall_ms: i64) {
         (self.now, self.wall_ms) = (now, wall_ms);
+    }
+
+    /// Gives a transactional id a new producer id at its next initialization, if its id was reserved before `first`.
+    #[doc(hidden)]
+    pub fn renew_ids_before(&mut self, first: ProducerId) {
+        self.restored_at = first;
     }
 
     /// Refills the coordinator's reserve of producer ids from `unused`. Call this after every input.

@@ -60,7 +60,12 @@ impl TxnCoordinator {
         let phase = |txn: &Transaction| (txn.state, txn.producer);
         let before = entry.txn.as_ref().map(phase);
         let result = change(
-            &mut Rules { wall_ms: self.wall_ms, image: &self.image, ids: &mut self.ids },
+            &mut Rules {
+                wall_ms: self.wall_ms,
+                image: &self.image,
+                ids: &mut self.ids,
+                restored_at: self.restored_at,
+            },
             &mut entry.txn,
         );
         if entry.txn.as_ref().map(phase) != before {

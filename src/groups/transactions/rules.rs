@@ -10,6 +10,7 @@ use highwater_metadata::transactions::{Transaction, TxnError, TxnReply, TxnResul
 use highwater_shards::ids::{PartitionId, ProducerEpoch, ProducerId};
 use highwater_shards::transaction::{Outcome, Producer, Stamp};
 
+use super::RESERVED_ID_BITS;
 use super::stored::value_bytes_max;
 use crate::record::APPEND_BYTES_MAX;
 
@@ -23,6 +24,8 @@ pub struct Rules<'a> {
     pub image: &'a Image,
     /// The reserve of unused producer ids.
     pub ids: &'a mut Vec<ProducerId>,
+    /// The first producer id that was free when the node was restored from a backup.
+    pub restored_at: ProducerId,
 }
 
 /// Returns the producer id and epoch that the producer must use from now on.
@@ -81,6 +84,7 @@ impl Rules<'_> {
                 if !is_retry && running.is_some_and(|running| running != current(txn)) {
                     return Err(TxnError::Fenced);
                 }
+                let is_restored = txn.producer.id.0 % (1 << RESERVED_ID_BITS) < self.restored_at.0;
                 match txn.state {
                     TxnState::Ongoing => {
                         self.bump(txn, running)?;
@@ -88,6 +92,10 @@ impl Rules<'_> {
                         return Err(TxnError::Concurrent);
                     }
                     TxnState::Prepare(_) => return Err(TxnError::Concurrent),
+                    // The next epochs of this id may belong to producers that got them after the backup was taken.
+                    TxnState::Empty | TxnState::Complete(_) if is_restored => {
+                        txn.next_id = Some(self.new_id()?)
+                    }
                     // No transaction has used the current epoch yet.
                     TxnState::Empty | TxnState::Complete(_) if is_retry => {}
                     TxnState::Empty | TxnState::Complete(_) => self.bump(txn, running)?,
