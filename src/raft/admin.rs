@@ -14,6 +14,7 @@ use openraft::{ChangeMembers, Instant as _};
 use super::Raft;
 use super::stop::STOPPING;
 use super::types::{DiskId, Member, TypeConfig, node_id, raft_id};
+use crate::control::membership::VACANT;
 
 /// Maximum number of log entries that a learner may lack when it becomes a voter.
 const PROMOTE_LAG_MAX: u64 = 1000;
@@ -43,7 +44,7 @@ pub enum AdminError {
     /// The cluster already has a member with this node id but a different disk id.
     #[error(
         "the disk of node {node} was replaced: if the old disk is lost, run \
-         `highwater cluster replace {node}`, then start the node with an empty data directory"
+         `highwater cluster replace {node}`, then start the node again"
     )]
     DiskReplaced {
         /// The member whose disk id has changed.
@@ -195,9 +196,11 @@ impl Raft {
     }
 
     /// Changes the address of a member. Fails if `member.disk` (the id of the data directory) differs from the id in
-    /// the Raft membership.
+    /// the Raft membership, unless the member is a vacancy.
     pub async fn move_member(&self, node: NodeId, member: Member) -> Result<(), AdminError> {
-        self.check_disk(node, member.disk)?;
+        if self.status().members.get(&node).is_none_or(|known| known.disk != VACANT) {
+            self.check_disk(node, member.disk)?;
+        }
         self.change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id(node), member)])), true).await
     }
 

@@ -95,6 +95,9 @@ type Group = openraft::Raft<TypeConfig, state::StateMachine>;
 /// Name of the Raft folder in the data directory.
 #[cfg_attr(not(internals), doc(hidden))]
 pub const FOLDER: &str = "raft";
+/// Name of the log's database in that folder.
+#[cfg(feature = "node")]
+pub(crate) const LOG_FILE: &str = log::FILE_NAME;
 
 /// Capacity of the control loop's event queue. While the queue is full, Raft waits and applies no committed entries.
 const EVENTS_MAX: usize = 1024;
@@ -219,7 +222,7 @@ pub enum RaftError {
     #[error(
         "the data directory of node {node} is an older copy, which lacks what the node acknowledged since: \
          {evidence}. The cluster cannot count on such a node. Run `highwater cluster replace {node}` on a \
-         running node, then start this one with an empty data directory"
+         running node, then start this one again: it keeps its partition logs"
     )]
     OlderCopy {
         /// This node's id.
@@ -266,6 +269,13 @@ impl Storage {
             next = range.start + entries.len() as u64;
         }
         Ok(entries)
+    }
+
+    /// Returns the highest revision that the entries of this log can lead to.
+    #[cfg(feature = "node")]
+    pub(crate) fn revision_max(&self) -> Revision {
+        let applied = self.machine.applied.map_or(0, |id| id.index + 1);
+        Revision(self.machine.revision.0 + self.log.range().end.saturating_sub(applied))
     }
 
     /// Whether this node has neither voted nor stored anything yet.

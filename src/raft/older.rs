@@ -51,6 +51,10 @@ impl Acknowledged {
         stored.last = stored.last.max(last);
     }
 
+    pub fn forget(&self, member: Disk) {
+        self.0.borrow_mut().remove(&member);
+    }
+
     /// Returns the last entry that a member has acknowledged, or `None` if the member has not acknowledged `entry`.
     /// `vote` identifies the leader's term. Acknowledgements from other terms are ignored.
     pub fn covering(&self, by: Disk, vote: Vote, entry: LogId) -> Option<LogId> {

@@ -24,6 +24,7 @@ use super::state::WholeSnapshot;
 use super::stop::{STOPPING, Stop};
 use super::types::{DiskId, Member, TypeConfig, Vote, node_id};
 use super::wire::{self, Body, Chunk, ChunkAnswer, OlderCopy};
+use crate::control::membership::VACANT;
 use crate::net::{CallError, Class, Network};
 
 /// Maximum number of appends in flight to one node.
@@ -70,6 +71,10 @@ pub(super) struct Peer<N> {
 
 impl<N: Network> Peers<N> {
     fn peer(&self, to: u64, member: &Member, class: Class) -> Peer<N> {
+        // openraft keeps a vacancy's clients for the disk that fills it, so an earlier such disk has the same key.
+        if let Some(node) = node_id(to).filter(|_| member.disk == VACANT) {
+            self.acknowledged.forget((node, VACANT));
+        }
         let (net, counters, workers) = (self.net.clone(), self.counters.clone(), Rc::clone(&self.workers));
         let (acknowledged, stop) = (Rc::clone(&self.acknowledged), Rc::clone(&self.stop));
         Peer { net, counters, workers, to: node_id(to), disk: member.disk, class, acknowledged, stop }
@@ -149,8 +154,7 @@ impl<N: Network> Peer<N> {
         let Some(to) = self.to.filter(|to| self.acknowledged.is_to_be_told((*to, self.disk))) else { return };
         tracing::warn!(
             "node {to} lacks entries of the metadata log that it had acknowledged, so its data directory is \
-             an older copy: it gets no new entries. Run `highwater cluster replace {to}`, then start it with \
-             an empty data directory"
+             an older copy: it gets no new entries. Run `highwater cluster replace {to}`, then start it again"
         );
         let peer = self.clone();
         tokio::task::spawn_local(async move {

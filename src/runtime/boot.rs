@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use highwater_shards::reactor::boot::{Executors, start_on};
-use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::reactor::handover::ToDriver;
 use highwater_shards::reactor::outside::Gate;
 use tokio::sync::{mpsc, watch};
@@ -22,6 +21,8 @@ use super::cluster::{PeersSetup, Setup};
 use super::control_core::{self, ControlCore};
 use super::data_dir::DataDir;
 use super::logins::LoginSetup;
+use super::own_files::{self, OwnFiles, Remedy};
+use super::owner::Owner;
 #[cfg(feature = "metrics")]
 use super::page::{Local, Page};
 use super::reshard::reshard;
@@ -33,10 +34,10 @@ use crate::control::lease::Times;
 use crate::control::{Control, ControlConfig};
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::command::RegisterNode;
-use crate::metadata::image::{self, Capabilities, Endpoint, Image, Incarnation};
-use crate::raft::{self, DiskId, RaftConfig, RaftError};
+use crate::metadata::image::{self, Capabilities, Endpoint, Image};
+use crate::raft::{self, RaftConfig};
 use crate::runtime::fronts::Protocol;
-use crate::store::{self, Identity, StoreConfig};
+use crate::store::Identity;
 
 /// Maximum number of protocols that an embedding program can add to a node.
 const PROTOCOLS_MAX: usize = 100;
@@ -144,26 +145,22 @@ pub fn boot_with(
     tracing::info!("memory: {memory}");
     let mut certificates = Certificates::load(config, protocols.len()).map_err(NodeError::Tls)?;
     let data_dir = DataDir::hold(&config.storage.data_dir)?;
-    if let Some(why) = data_dir.refusal() {
-        return Err(NodeError::OlderCopy(why));
-    }
     let shard_count = u16::try_from(plan.shards.len()).expect("the plan is bounded by its keys");
     if let Err(error) = reserve::prepare(data_dir.path()) {
         tracing::warn!(%error, "cannot reserve disk space for a start on a full disk");
     }
-    let found = store::open(&store_config(config)?)?;
-    let path = config.storage.data_dir.clone();
-    if found.identity.is_none() && data_dir.has_logs().map_err(|e| NodeError::Resources(e.to_string()))? {
-        return Err(NodeError::LogsWithoutMetadata { path });
-    }
-    let disk = DiskId(u128::from_ne_bytes(entropy()?));
-    let raft::Opened { storage, mut image } = raft::open(&path.join(raft::FOLDER), disk)?;
+    let OwnFiles { store: found, raft: raft::Opened { storage, mut image }, logs, rejoins } =
+        own_files::open(config, &data_dir)?;
+    let restored_at = own_files::restored_at(data_dir.path(), &image);
     let (events_sender, events) = mpsc::unbounded_channel();
     // The channel needs no bound: the store sends one event for
     // each work item that it gets, and their number is bounded.
     let opened = found.begin(storage.disk(), storage.is_new(), move |event| {
         let _ = events_sender.send(event);
     })?;
+    if let Some(owner) = Owner::of(&opened.identity, logs) {
+        owner.keep(data_dir.path());
+    }
     for (partition, shard) in opened.placements {
         image.put_local_shard(partition, shard);
     }
@@ -200,7 +197,7 @@ pub fn boot_with(
     };
     let first = &bound[0].advertised;
     let endpoint = |&port| Endpoint { host: first.host.clone(), port };
-    let cluster = cluster_setup(config, &opened.identity, storage, peers, shard_count)?;
+    let cluster = Setup { rejoins, ..cluster_setup(config, &opened.identity, storage, peers, shard_count)? };
     let roles = config.cluster.roles;
     let register = RegisterNode {
         node: config.cluster.node_id,
@@ -208,7 +205,7 @@ pub fn boot_with(
         rack: config.cluster.rack.clone(),
         client: endpoint(&first.port),
         shard_clients: first.shard_ports.iter().map(endpoint).collect(),
-        disk: opened.identity.disk,
+        disk: logs,
         capabilities: Capabilities { voter: roles.voter, leader: roles.leader, replica: roles.replica },
         cluster: cluster.member.at.clone(),
         clean_stop: opened.identity.clean_stop,
@@ -229,6 +226,7 @@ pub fn boot_with(
         },
         image,
     )
+    .with_producer_ids(u32::from_ne_bytes(entropy()?), restored_at)
     .with_memory(memory.of_control())
     .with_election_wait(config.cluster.replication.election_wait)
     .with_listeners(listeners::named(&bound))
@@ -245,6 +243,7 @@ pub fn boot_with(
         shards,
         store: opened.store,
         identity: opened.identity,
+        logs,
         store_events: events,
         commands: inbox,
         ready: ready_sender,
@@ -258,6 +257,7 @@ pub fn boot_with(
     let guard = super::http::guard::Guard::new(config, images.clone(), core.certificates.of_admin());
     let core_id = plan.control.map(|core| usize::from(core.0));
     let admin = admin.map(|listener| (listener, commands.clone()));
+    let remedy = Remedy::of(config);
     let control = std::thread::Builder::new()
         .name("control".into())
         .spawn(move || {
@@ -272,27 +272,12 @@ pub fn boot_with(
                 #[cfg(feature = "metrics")]
                 guard,
             );
-            if let Err(NodeError::Raft(error @ RaftError::OlderCopy { .. })) = &ended {
-                DataDir::refuse(&path, &error.to_string());
-            }
+            let ended = ended.map_err(|error| remedy.explain(error, rejoins.is_some()));
             drop(until_ended);
             ended
         })
         .map_err(|error| NodeError::Resources(error.to_string()))?;
     Ok(Node { addresses, commands, ready, images, gates, control })
-}
-
-fn store_config(config: &Config) -> Result<StoreConfig, NodeError> {
-    Ok(StoreConfig {
-        data_dir: config.storage.data_dir.clone(),
-        node: config.cluster.node_id,
-        cluster_id: None,
-        entropy: entropy()?,
-        forms: config.cluster.mode == Mode::Cluster,
-        // Seconds since 1970 are always higher than the incarnations in a
-        // lost store, because no node starts more often than once a second.
-        first_life: Incarnation(u64::try_from(wall_ms() / 1000).unwrap_or_default().max(1)),
-    })
 }
 
 /// Collects the settings for forming or joining a cluster. A standalone node counts as a one-node cluster that is
@@ -334,6 +319,7 @@ fn cluster_setup(
         storage,
         peers,
         formed,
+        rejoins: None,
         shards,
         seed: u64::from_ne_bytes(entropy()?),
     })

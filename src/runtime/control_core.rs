@@ -27,11 +27,12 @@ use super::data_dir::DataDir;
 use super::logins::{Asker, LoginSetup, Logins};
 use super::loop_stats::Watch;
 use super::operations::{self, OPERATIONS_MAX};
+use super::owner::Owner;
 use super::shards::check_exit;
 use super::{Command, NodeError, Snapshot};
 use crate::control::membership::change::Change;
 use crate::control::{Control, Input, LocalId, Output};
-use crate::metadata::image::Image;
+use crate::metadata::image::{DiskId, Image};
 use crate::metadata::operation::{NodeOperation, Report};
 use crate::metadata::request::{Reply, Request};
 use crate::metadata::security::login::Verdict;
@@ -65,6 +66,8 @@ pub(super) struct ControlCore {
     pub certificates: Certificates,
     pub store: Store,
     pub identity: Identity,
+    /// The disk id with which the node registers.
+    pub logs: DiskId,
     pub store_events: mpsc::UnboundedReceiver<StoreEvent>,
     pub commands: mpsc::Receiver<Command>,
     pub ready: watch::Sender<bool>,
@@ -421,6 +424,9 @@ impl Loop {
         match event {
             StoreEvent::Input(input) => self.handle(input),
             StoreEvent::ClusterKept => {
+                // Nothing is served yet, so the flush holds nobody up.
+                let owner = Owner::of(&self.core.identity, self.core.logs).expect("the node is in a cluster");
+                owner.keep(self.core.data_dir.path());
                 let effects = self.cluster.start_log().await?;
                 self.carry_out(effects)
             }

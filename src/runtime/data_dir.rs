@@ -13,8 +13,10 @@ use std::time::{Duration, Instant};
 use highwater_shards::ids::ShardId;
 use rustix::fs::{FlockOperation, flock};
 
-/// Name of a marker file. If the file exists, no node may start from this directory. The file contains the reason.
+/// Name of a marker file. If the file exists, the directory's metadata must not be used. The file contains the reason.
 pub const OLDER_COPY: &str = "older-copy";
+/// Name of the file that `highwater restore node` leaves in the directory.
+pub const RESTORED: &str = "restored";
 /// Name of the lock file. A process holds the data directory by locking this file.
 pub const LOCK: &str = "LOCK";
 
@@ -121,12 +123,14 @@ impl DataDir {
             Some(file) if !file.is_dir() => {
                 Some(format!("storage.data_dir: {} is not a folder", file.display()))
             }
-            _ => std::fs::read_to_string(path.join(OLDER_COPY)).ok(),
+            _ => {
+                std::fs::read_to_string(path.join(OLDER_COPY)).ok().filter(|why| !is_mended_by_replacing(why))
+            }
         }
     }
 
-    /// Marks the data directory `path` as unusable, so that no node can start from it again. The marker file contains
-    /// the reason `why`.
+    /// Marks the data directory `path` as unusable, so that no node starts from its metadata again. The marker file
+    /// contains the reason `why`.
     pub fn refuse(path: &Path, why: &str) {
         let why = format!("{why} (noted in {})", path.join(OLDER_COPY).display());
         if let Err(error) = std::fs::write(path.join(OLDER_COPY), why) {
@@ -172,6 +176,11 @@ impl DataDir {
     pub fn partitions(&self) -> PathBuf {
         self.path.join("partitions")
     }
+}
+
+/// Whether a [refusal](DataDir::refusal) leaves the partition logs usable. Those of an unfinished restore are not.
+pub fn is_mended_by_replacing(refusal: &str) -> bool {
+    refusal.contains("`highwater cluster replace ")
 }
 
 /// Returns the id of the process that holds the lock, for messages. Returns an empty text if the id is not known.

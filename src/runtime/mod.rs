@@ -32,6 +32,10 @@ pub(crate) mod metrics;
 mod node;
 #[cfg(feature = "node")]
 mod operations;
+#[cfg(feature = "node")]
+mod own_files;
+#[cfg(feature = "node")]
+mod owner;
 #[cfg(feature = "metrics")]
 mod page;
 #[cfg(feature = "node")]

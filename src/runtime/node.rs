@@ -240,13 +240,19 @@ pub enum NodeError {
     )]
     Reshard(String),
     /// The data directory has partition logs, but no metadata that describes them.
-    #[error(
-        "{}: there are partition logs, but no metadata that describes them: restore {} from the copy that \
-         the logs belong to, or move the logs away", path.display(), crate::store::FILE_NAME
-    )]
+    #[error("{}: there are partition logs, but no metadata that describes them", path.display())]
     LogsWithoutMetadata {
         /// The data directory.
         path: PathBuf,
+    },
+    /// The node's own metadata is damaged, missing or an older copy.
+    #[error("{message}")]
+    #[non_exhaustive]
+    MetadataDamaged {
+        /// What is wrong, and what to do about it.
+        message: String,
+        /// The status with which the process exits.
+        status: ExitStatus,
     },
     /// An earlier run of this node detected that the data directory is an outdated copy. The field is that run's error
     /// message.
@@ -261,6 +267,7 @@ impl NodeError {
     /// Returns the status with which the process exits after this error.
     pub fn exit_status(&self) -> ExitStatus {
         match self {
+            Self::MetadataDamaged { status, .. } => *status,
             Self::DataDir(_)
             | Self::Shards(_)
             | Self::Admin { .. }

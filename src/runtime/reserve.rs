@@ -40,8 +40,8 @@ fn settle(data_dir: &Path, free: u64) -> io::Result<()> {
             );
         }
     } else if free >= 4 * BYTES
-        && !path.try_exists()?
-        && let Err(error) = fill(File::create_new(&path)?)
+        && !fs::metadata(&path).is_ok_and(|file| file.len() >= BYTES)
+        && let Err(error) = fill(File::create(&path)?)
     {
         fs::remove_file(&path)?;
         return Err(error);
@@ -72,6 +72,9 @@ mod tests {
             settle(&dir, free).unwrap();
             assert_eq!(held(), BYTES);
         }
+        fs::write(dir.join(NAME), "cut").unwrap();
+        settle(&dir, u64::MAX).unwrap();
+        assert_eq!(held(), BYTES);
         for _ in 0..2 {
             settle(&dir, 0).unwrap();
             assert_eq!(held(), 0);

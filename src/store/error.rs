@@ -34,9 +34,7 @@ pub enum StoreError {
         reason: String,
     },
     /// A stored file, such as a database or a Raft snapshot, is corrupt or incomplete.
-    #[error(
-        "{}: damaged: {reason}. Restore the whole data directory from one copy", file.display()
-    )]
+    #[error("{}: damaged: {reason}", file.display())]
     Damaged {
         /// The damaged file.
         file: PathBuf,
@@ -83,9 +81,7 @@ pub enum StoreError {
     },
     /// The store and the Raft log were not created together: one of them was lost or replaced.
     #[error(
-        "{} and the folder `raft` beside it do not belong together, one of them was lost: restore the whole data \
-         directory from one copy, or remove the node from the cluster and start it as a new one, with another \
-         `cluster.node_id` and an empty directory", file.display()
+        "{} and the folder `raft` beside it do not belong together, one of them was lost", file.display()
     )]
     OtherLog {
         /// The file of the node's store.
@@ -111,8 +107,10 @@ impl Failure {
             {
                 StoreError::Full { file }
             }
-            // This is redb's error for a file that is not a database of its format.
-            Self::Redb(redb::Error::Io(error)) if error.kind() == ErrorKind::InvalidData => {
+            // This is redb's error for a file that is not a database of its format, or is too short.
+            Self::Redb(redb::Error::Io(error))
+                if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) =>
+            {
                 StoreError::Damaged { file, reason: error.to_string() }
             }
             Self::Redb(redb::Error::Corrupted(reason)) => StoreError::Damaged { file, reason },

@@ -15,6 +15,7 @@
 //! | `raft/log.redb` | 2 | 4281d30 |
 //! | write-ahead files (`*-ahead`), `raft/log.journal`, `gossip-keys` | 1 | 4281d30 |
 //! | `raft/log.mark`, which may be missing | 1 | 3b82dd9 |
+//! | `owner` and `restored`, which may be missing | 1 | the first after f28f236 |
 //! | snapshots of an embedding application's state (`residents/*`) | 1 | 17d335f |
 //! | directory of an application's own Raft state machine (`raft::Store`) | 1 | 17d335f |
 //! | metadata log entries | 2 | 4281d30 |

@@ -297,7 +297,7 @@ fn the_id_of_a_removed_node_is_refused_with_an_empty_disk_too() {
         fs::remove_file(&homes[2].log).unwrap();
         let (status, said) = homes[2].start_refused();
         assert_eq!(status.code(), Some(REFUSED), "{said}");
-        assert!(said.contains("with an empty data directory under an id that was never used"), "{said}");
+        assert!(said.contains("start it under an id that was never used"), "{said}");
     }
     let view = cluster(homes[0]).unwrap();
     assert_eq!(ids(&view, "members", |_| true), BTreeSet::from([1, 2]));

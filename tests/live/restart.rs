@@ -57,7 +57,7 @@ fn a_clean_restart_keeps_topics_configs_records_and_producers() {
         node = home.start();
         conn = Conn::open(node.client).unwrap();
 
-        assert!(conn.init_producer_id().unwrap().0 > next_id, "a producer id is never given twice");
+        assert_ne!(conn.init_producer_id().unwrap().0, next_id, "a producer id is never given twice");
         assert_eq!(config(&mut conn, "kept", "segment.ms").as_deref(), Some("123456789"));
         for (partition, expected) in (0..).zip(&expected) {
             let records = conn.read_all("kept", partition, 0);

@@ -213,12 +213,16 @@ fn an_older_copy_is_refused(name: &str, anew: bool) {
     let node = (at + 1).to_string();
     refused(homes[at], REFUSED, &["older copy", &format!("highwater cluster replace {node}")]);
     // A second attempt, as a supervisor would make it, is refused too.
-    refused(homes[at], REFUSED, &["older copy", "empty data directory"]);
+    refused(homes[at], REFUSED, &["older copy", "it keeps its partition logs"]);
     let rest = [homes[led], homes[other]];
     wait_for_leader(&rest);
     for node in [led, other] {
         assert!(nodes[node].as_mut().unwrap().is_running(), "the others go on");
     }
+    let admin = homes[led].admin.to_string();
+    let (replaced, said) = highwater(&["cluster", "replace", &node, "--admin", &admin, "--timeout", "100"]);
+    assert!(replaced, "{said}");
+    homes[at].start();
 }
 
 #[test]

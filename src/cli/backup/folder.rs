@@ -22,7 +22,7 @@ use crate::cli::output::{count, file_error, refused, show, size};
 use crate::cli::progress::{Progress, step};
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::image::Incarnation;
-use crate::runtime::data_dir::{DataDir, DataDirError, LOCK, OLDER_COPY};
+use crate::runtime::data_dir::{DataDir, DataDirError, LOCK, OLDER_COPY, RESTORED};
 use crate::store::{self, FILE_NAME, StoreConfig, StoreError};
 
 const MANIFEST: &str = "manifest.json";
@@ -201,6 +201,9 @@ fn restore_with(
     if copies > 0 {
         step(&format!("warning: {} had to be copied, which takes more space", count(copies, "hard link")));
     }
+    let restored = data_dir.join(RESTORED);
+    File::create(&restored).and_then(|file| file.sync_all()).map_err(file_error(&restored))?;
+    target.give_away(&restored)?;
     target.give_away(&data_dir.join(LOCK))?;
     missing.iter().try_for_each(|folder| target.give_away(folder))?;
     fs::remove_file(&marker).and_then(|()| sync_folder(data_dir)).map_err(file_error(&marker))?;

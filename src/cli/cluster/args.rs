@@ -21,7 +21,7 @@ pub enum ClusterCommand {
     Join(JoinArgs),
     /// Remove a node from the cluster, and wait until it is removed
     Remove(RemoveArgs),
-    /// Allow a dead node that lost its disk to rejoin with the same id and an empty data directory
+    /// Allow a dead node that lost its disk or its metadata to rejoin with the same id; it keeps the logs that it has
     Replace(ReplaceArgs),
     /// Transfer the metadata leadership to another node
     TransferLeader(TransferArgs),

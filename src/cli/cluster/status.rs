@@ -123,9 +123,7 @@ impl Status {
             _ if self.leader == Some(id) => "leader".into(),
             (_, Some(silent)) => format!("silent for {} s", silent / 1000),
             (None, None) => "not registered".into(),
-            (Some(node), None) if node.is_replaced => {
-                "replaced: start it with an empty data directory".into()
-            }
+            (Some(node), None) if node.is_replaced => "replaced: start it again".into(),
             (Some(node), None) if node.fenced => "fenced".into(),
             (Some(_), None) if self.leader.is_none() => "unknown".into(),
             (Some(_), None) => "up".into(),

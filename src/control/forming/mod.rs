@@ -316,6 +316,8 @@ pub struct Forming {
     join_through: Option<Endpoint>,
     /// Whether this node may be among the founders of a cluster.
     may_found: bool,
+    /// The only cluster that this node may join.
+    only: Option<ClusterId>,
     rng: Xoshiro256PlusPlus,
     phase: Phase,
     timer: Instant,
@@ -347,6 +349,7 @@ impl Forming {
             seeds,
             join_through: None,
             may_found: true,
+            only: None,
             rng: Xoshiro256PlusPlus::seed_from_u64(config.seed),
             phase: Phase::Pausing,
             timer: Instant::ZERO,
@@ -364,6 +367,13 @@ impl Forming {
     #[must_use]
     pub fn joins_only(self) -> Self {
         Self { may_found: false, ..self }
+    }
+
+    /// Restricts this node to joining `cluster`, if one is given. Any other would delete the node's partition logs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn only_into(self, cluster: Option<ClusterId>) -> Self {
+        Self { only: cluster, ..self }
     }
 
     /// Returns the answer to [`wire::CALL_WHO`] while this node is in no cluster.
@@ -455,7 +465,20 @@ impl Forming {
         let Phase::Asking(asked) = std::mem::replace(&mut self.phase, Phase::Pausing) else { return };
         let since = self.since.unwrap_or(now);
         self.heard = asked.iter().flat_map(AskedNode::nodes).map(|who| who.member.node).collect();
-        match rounds::judge(&self.member, self.may_found, &self.seeds, &asked) {
+        let verdict = match (rounds::judge(&self.member, self.may_found, &self.seeds, &asked), self.only) {
+            (Verdict::Formed { cluster, .. }, Some(theirs)) if cluster != theirs => {
+                Verdict::Fatal(Fatal::Refused {
+                    cluster,
+                    why: Refused::OtherCluster { ours: cluster, theirs },
+                })
+            }
+            (Verdict::AllFresh { .. } | Verdict::Waiting(_), Some(only)) => Verdict::Waiting(format!(
+                "this node has partition logs of cluster {only}, and no seed answers as a member of that: start the \
+                 other nodes. If none of them has its metadata, restore all from backups with `highwater restore node`"
+            )),
+            (verdict, _) => verdict,
+        };
+        match verdict {
             Verdict::Fatal(fatal @ Fatal::UnderOldIdentity { .. }) if now.since(since) < REPLACED_WITHIN => {
                 self.say(now, since, fatal.to_string());
                 self.pause(now);

@@ -305,6 +305,19 @@ fn a_wiped_founder_founds_nothing_and_asks_whether_it_may_come_back() {
 }
 
 #[test]
+fn a_node_with_logs_of_a_cluster_neither_founds_nor_joins_another() {
+    let rig = || {
+        let Rig { forming, now } = Rig::node1();
+        Rig { forming: forming.only_into(Some(ClusterId(7))), now }
+    };
+    let why = rig().complaint(others(Some(founders().digest())));
+    assert!(why.contains("has partition logs of cluster"), "{why}");
+    let elsewhere = Founders::new(vec![member(2, 2)]).unwrap();
+    let outputs = rig().round(|_| Ok(vec![formed(member(2, 2), elsewhere.clone())]));
+    assert!(matches!(outputs[..], [Output::Fatal(Fatal::Refused { why: Refused::OtherCluster { .. }, .. })]));
+}
+
+#[test]
 fn two_wiped_seeds_of_three_found_nothing() {
     // Node 1 kept its disk but is not reached: 2 and 3 have only each other.
     let mut rig = Rig::new(member(2, 20), seeds());

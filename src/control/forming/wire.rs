@@ -71,8 +71,8 @@ pub enum Refused {
     },
     /// The node was removed from the cluster, and its id cannot be used again.
     #[error(
-        "node {node} was removed from the cluster: start it with an empty data directory under an id that was never used. \
-         After `highwater cluster replace {node}`, it keeps its id and needs only the empty data directory"
+        "node {node} was removed from the cluster. If a `highwater cluster replace {node}` was interrupted, repeat that. \
+         Otherwise move its data directory away, and start it under an id that was never used"
     )]
     Removed {
         /// The node that asked to join.

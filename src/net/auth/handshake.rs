@@ -190,7 +190,7 @@ impl Judged {
             }
             Refusal::OtherDisk => format!(
                 "the disk of node {node} (or that of this node {me}) was replaced: if the old disk is lost, \
-                 run `highwater cluster replace` for that node, then start it with an empty data directory \
+                 run `highwater cluster replace` for that node, then start it again \
                  (node {node} has disk {disk}, this node {})",
                 self.me.disk
             ),

@@ -128,7 +128,9 @@ fn open(config: &StoreConfig, state: &mut Versioned) -> Result<(File, Storage, I
     lock.try_lock()
         .map_err(|error| environment(format!("{path} is in use by a running member ({error})")))?;
     let storage = raft::recover(Arc::clone(&folder) as _, disk, state).map_err(|error| match error {
-        StoreError::Damaged { .. } => damaged(error),
+        StoreError::Damaged { .. } => {
+            damaged(format!("{error}. Remove that member, and add one with a new id"))
+        }
         _ => environment(error),
     })?;
     let (node, last): (NodeId, u64) = match std::fs::read(folder.path().join("member")) {

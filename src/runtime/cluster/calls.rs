@@ -25,8 +25,8 @@ use crate::control::lease::CALL_LEASE;
 use crate::control::membership::change::{
     CALL_CHANGE, Change, Unchanged, decode_change, decode_changed, encode_change, encode_changed,
 };
-use crate::control::membership::{Admission, admit};
-use crate::metadata::image::{DiskId, Endpoint, Image};
+use crate::control::membership::{Action, Admission};
+use crate::metadata::image::{Endpoint, Image};
 use crate::net::peers::Peers;
 use crate::net::{Class, Incoming, Network as _};
 use crate::raft;
@@ -34,6 +34,7 @@ use crate::runtime::NodeError;
 
 /// Time limit for a request that is forwarded to the leader. The leader may have to wait for another change to end.
 const FORWARD_TIME_MAX: Duration = Duration::from_secs(10);
+const TRANSFER_TIME_MAX: Duration = Duration::from_secs(5);
 
 impl Cluster {
     pub(super) fn on_call(
@@ -137,17 +138,15 @@ impl Cluster {
 
     fn on_joining_at_leader(&mut self, call: Incoming, joining: Joining, image: &Image) {
         let State::Running(running) = &mut self.state else { return };
-        let view = running.members.view(&running.raft, image);
-        // Every node that may have voted is a founder or has registered, and must not come back with another disk. The
-        // exception is a node whose disk was replaced: a majority of the others removed it from the log's members, so a
-        // vote of the new disk can never count together with one of the old disk.
-        let returns = |node| image.nodes.get(&node).is_some_and(|info| info.disk == DiskId::ANY);
-        let was_here = |node| {
-            !returns(node) && (running.founders.get(node).is_some() || running.raft.has_applied_of(node))
+        // Every node that may have voted is a founder or has registered.
+        let node = joining.member.node;
+        let was_here = running.founders.get(node).is_some() || running.raft.has_applied_of(node);
+        let admission = match running.members.admit(image, running.cluster, was_here, &joining) {
+            Ok(admission) => admission,
+            Err(unchanged) => return answer(call, &JoinAnswer::NotNow(unchanged.why)),
         };
-        let admission = admit(running.cluster, &view.nodes, was_here, &joining);
         let welcome = welcome(running);
-        let member = match admission {
+        let (action, news) = match admission {
             Admission::Known => return answer(call, &welcome),
             Admission::Refuse(why) => {
                 tracing::warn!(
@@ -157,25 +156,21 @@ impl Cluster {
                 );
                 return answer(call, &JoinAnswer::Refused(why));
             }
-            Admission::Add(member) | Admission::Move(member) => member,
+            Admission::Add(member) => (Action::Add(member), "has joined"),
+            Admission::Move(member) => (Action::Move(member), "is now"),
         };
-        let is_new = !view.nodes.contains_key(&member.node);
+        let at = joining.member.at;
         if let Some(peers) = &self.peers {
-            peers.set_peer(member.node, member.at.clone());
+            peers.set_peer(node, at.clone());
         }
         let raft = running.raft.clone();
         tokio::task::spawn_local(async move {
-            let (node, at) = (member.node, show(&member.at));
-            let added = match is_new {
-                true => raft.add_learner(node, raft_member(&member)).await,
-                false => raft.move_member(node, raft_member(&member)).await,
-            };
-            match added {
+            match act(&raft, action).await {
                 Ok(()) => {
-                    tracing::info!("node {node} {} at {at}", if is_new { "has joined" } else { "is now" });
+                    tracing::info!("node {node} {news} at {}", show(&at));
                     answer(call, &welcome);
                 }
-                Err(error) => answer(call, &JoinAnswer::NotNow(error.to_string())),
+                Err(why) => answer(call, &JoinAnswer::NotNow(why)),
             }
         });
     }
@@ -193,13 +188,8 @@ fn on_change(running: &mut Running, call: Incoming, image: &Image) -> Vec<Effect
             return Vec::new();
         }
     };
-    let status = running.raft.status();
     let reply: OnChanged = Box::new(move |changed| call.answer(encode_changed(&changed).into()));
-    if status.leader != Some(status.node) {
-        reply(Err(Unchanged::not_now("the metadata leader has just changed")));
-        return Vec::new();
-    }
-    running.members.change(&running.raft, image, change, reply)
+    running.members.change(image, &change, reply)
 }
 
 /// Forwards an operator's request to the leader of the metadata log.
@@ -228,6 +218,17 @@ fn welcome(running: &Running) -> JoinAnswer {
 
 fn answer(call: Incoming, answer: &JoinAnswer) {
     call.answer(encode_join_answer(answer).into());
+}
+
+pub(super) async fn act(raft: &raft::Raft, action: Action) -> Result<(), String> {
+    let done = match action {
+        Action::SetVoters(voters) => raft.set_voters(&voters).await,
+        Action::TransferLeader(to) => raft.transfer_leader(to, TRANSFER_TIME_MAX).await,
+        Action::Remove(node) => raft.remove(node).await,
+        Action::Add(member) => raft.add_learner(member.node, raft_member(&member)).await,
+        Action::Move(member) => raft.move_member(member.node, raft_member(&member)).await,
+    };
+    done.map_err(|error| error.to_string())
 }
 
 pub(super) fn raft_member(member: &Member) -> raft::Member {

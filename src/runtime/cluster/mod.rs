@@ -42,7 +42,7 @@ use crate::control::forming::{
 use crate::control::lease::Times;
 use crate::control::liveness::{Hint, Sign};
 use crate::control::membership::change::{Change, Changed, Unchanged};
-use crate::control::{self, ProposalId};
+use crate::control::{self, ProposalId, membership};
 use crate::metadata::command::Entry;
 use crate::metadata::image::{Endpoint, Image, Incarnation};
 use crate::metadata::request::{Reply, Request};
@@ -77,6 +77,8 @@ pub(in crate::runtime) struct Setup {
     pub peers: Option<PeersSetup>,
     /// The cluster that the node is already in, with its founding members. `None` if it is in no cluster.
     pub formed: Option<(ClusterId, Founders)>,
+    /// The only cluster that the node may join, because it has partition logs of that cluster.
+    pub rejoins: Option<ClusterId>,
     pub shards: u16,
     pub seed: u64,
 }
@@ -220,13 +222,8 @@ pub(in crate::runtime) enum TaskResult {
     },
     /// This node announced itself and its address to the cluster, and received this answer.
     Announced(JoinAnswer),
-    /// One step of a Raft membership change has succeeded or failed.
-    StepDone {
-        generation: u64,
-        result: Result<(), String>,
-    },
-    /// The node was removed from the cluster metadata, so it may now be removed from the Raft membership.
-    MayLeave(NodeId),
+    /// A change of the Raft members, or of a node's metadata, has succeeded or failed.
+    Members(membership::Input),
     /// The leader of the metadata log granted the lease that this node requested at `asked`.
     Leased {
         asked: Instant,
@@ -294,7 +291,7 @@ impl Cluster {
             Some((cluster, founders)) => State::Keeping { cluster, founders, start },
             None => {
                 let config = FormingConfig { member: member.clone(), seeds: seeds.clone(), seed };
-                let forming = Forming::new(config);
+                let forming = Forming::new(config).only_into(setup.rejoins);
                 let forming = if may_vote { forming } else { forming.joins_only() };
                 State::Forming { forming: Box::new(forming), start }
             }
@@ -388,7 +385,7 @@ impl Cluster {
             ClusterEvent::Call(call) => self.on_call(now, call, image),
             ClusterEvent::Stream(stream) => Ok(vec![streams::on_stream(stream)]),
             ClusterEvent::Kafka(stream) => Ok(vec![self.on_kafka(stream)]),
-            ClusterEvent::TaskResult(told) => self.on_told(now, told),
+            ClusterEvent::TaskResult(told) => self.on_told(now, told, image),
             ClusterEvent::Timer => self.form(now, forming::Input::Timeout),
             ClusterEvent::Hint(hint) => Ok(self.on_hint(hint, image)),
             ClusterEvent::Look => Ok(self.look_and_renew(image)),
@@ -407,7 +404,7 @@ impl Cluster {
         effects
     }
 
-    fn on_told(&mut self, now: Instant, told: TaskResult) -> Result<Vec<Effect>, NodeError> {
+    fn on_told(&mut self, now: Instant, told: TaskResult, image: &Image) -> Result<Vec<Effect>, NodeError> {
         match told {
             TaskResult::Heard { call, from } => self.form(now, forming::Input::Heard { call, from }),
             TaskResult::JoinAnswered { call, answer } => {
@@ -422,18 +419,10 @@ impl Cluster {
                 }
                 _ => Ok(Vec::new()),
             },
-            TaskResult::StepDone { generation, result } => {
-                if let State::Running(running) = &mut self.state {
-                    running.members.on_step_done(generation, result);
-                }
-                Ok(Vec::new())
-            }
-            TaskResult::MayLeave(node) => {
-                if let State::Running(running) = &mut self.state {
-                    running.members.leave(node);
-                }
-                Ok(Vec::new())
-            }
+            TaskResult::Members(input) => match &mut self.state {
+                State::Running(running) => Ok(running.members.handle(image, input)),
+                _ => Ok(Vec::new()),
+            },
             TaskResult::TxnCalled { id, result } => {
                 Ok(vec![Effect::Input(control::Input::TxnCalled { id, result })])
             }
@@ -520,7 +509,8 @@ impl Cluster {
         }
         let mut tick = tokio::time::interval(LOOK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let members = Members::new(self.member.clone(), self.voters, patience, self.tell.clone());
+        let members =
+            Members::new(self.member.clone(), self.voters, patience, raft.clone(), self.tell.clone());
         let gossip =
             gossip.map(|setup| Gossip::start(setup, self.member.node, incarnation, cluster, &self.seeds));
         let gossip = gossip.transpose()?;
@@ -573,7 +563,7 @@ impl Cluster {
                 let leader = running.raft.status().leader;
                 match leader {
                     Some(leader) if leader == self.member.node => {
-                        effects = running.members.change(&running.raft, image, change, reply);
+                        effects = running.members.change(image, &change, reply);
                     }
                     Some(leader) => calls::forward_change(peers.clone(), leader, change, reply),
                     None => reply(Err(Unchanged::not_now("there is no metadata leader at the moment"))),
@@ -590,7 +580,9 @@ impl Cluster {
             gossip.know(image);
             gossip.check_keys();
         }
-        running.members.look(&running.raft, self.peers.as_ref(), image)
+        let Some(peers) = &self.peers else { return Vec::new() };
+        running.members.tell_peers(peers);
+        running.members.handle(image, membership::Input::Look)
     }
 
     /// Handles a hint from gossip about another node. If that node is reported dead, the metadata leader immediately
@@ -606,7 +598,7 @@ impl Cluster {
         let mut effects = vec![Effect::Input(control::Input::Hint(hint))];
         if is_gone {
             if let State::Running(running) = &self.state {
-                running.members.on_gone(&running.raft, hint.node);
+                running.members.on_gone(hint.node);
             }
             effects.extend(self.look(image));
         }
@@ -628,7 +620,7 @@ impl Cluster {
     /// wait for an election timeout.
     pub fn on_stop(&mut self) {
         if let State::Running(running) = &mut self.state {
-            running.members.hand_over(&running.raft);
+            running.members.hand_over();
         }
     }
 

@@ -92,11 +92,7 @@ struct Contents {
 pub(super) enum KeysError {
     #[error("gossip key file {}: {error}", path.display())]
     Io { path: PathBuf, error: io::Error },
-    #[error(
-        "gossip key file {} is damaged in line {line}: restore it, or remove it to start with the key of \
-         `security.cluster_secret` alone",
-        path.display()
-    )]
+    #[error("gossip key file {} is damaged in line {line}", path.display())]
     Damaged { path: PathBuf, line: usize },
     #[error("the new secret has by chance the number of gossip key {0}: make another new secret")]
     SameNumber(u8),
@@ -105,6 +101,28 @@ pub(super) enum KeysError {
 }
 
 impl KeyFile {
+    /// Like [`Self::open_with`], but sets a damaged file aside. Gossip is only a hint, so the node still serves.
+    pub(super) fn open_or_set_aside(
+        path: &Path,
+        cluster: &str,
+        derived: &DerivedKeys,
+    ) -> Result<(Self, Keyring), KeysError> {
+        let open = || Self::open_with(path.to_owned(), cluster, derived);
+        match open() {
+            Err(damage @ (KeysError::Damaged { .. } | KeysError::Refused(_))) => {
+                let aside = path.with_extension("damaged");
+                fs::rename(path, &aside).map_err(|error| KeysError::Io { path: path.to_owned(), error })?;
+                tracing::warn!(
+                    "{damage}: moved it to {}, and using the key of `security.cluster_secret`. If other nodes use \
+                     another key, give it to this one with `highwater members keys install` and `use`",
+                    aside.display()
+                );
+                open()
+            }
+            opened => opened,
+        }
+    }
+
     /// Like [`Self::open`], but also handles a rotation of the cluster secret. Two secrets are configured during a
     /// rotation, and the returned keyring then holds keys for both.
     pub(super) fn open_with(

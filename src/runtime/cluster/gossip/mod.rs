@@ -175,8 +175,9 @@ impl Gossip {
         seeds: &[Endpoint],
     ) -> Result<Self, NodeError> {
         let GossipSetup { socket, advertised, config, data_dir, encryption, keys: derived } = setup;
-        let (file, keys) = KeyFile::open_with(data_dir.join(keys::FILE_NAME), &cluster.to_string(), &derived)
-            .map_err(|error| NodeError::Secret(error.to_string()))?;
+        let (file, keys) =
+            KeyFile::open_or_set_aside(&data_dir.join(keys::FILE_NAME), &cluster.to_string(), &derived)
+                .map_err(|error| NodeError::Secret(error.to_string()))?;
         let port = config.port.map(|port| u16::try_from(port).expect("the key takes ports only"));
         let bound = socket.udp.local_addr().ok().map(|bound| bound.ip());
         let address = OwnAddress::new(advertised, bound, u64::from(node.0));

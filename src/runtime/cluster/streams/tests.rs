@@ -103,6 +103,7 @@ impl Node {
             storage: raft::open(&root.join("raft"), disk).unwrap().storage,
             peers: Some(peers),
             formed: None,
+            rejoins: None,
             shards: SHARDS,
             seed: u64::from(id),
         };
