@@ -7,6 +7,7 @@
 //!
 //! - `connect` and `context`: addresses and credentials
 //! - `admin`: HTTP requests to the admin port
+//! - `damage`: damaged replicas, with `log verify` and `partition accept-loss`
 //! - `values`: argument parsers
 //! - `output`: tables, JSON and error messages
 
@@ -17,6 +18,7 @@ pub mod cluster;
 mod config;
 mod connect;
 mod context;
+mod damage;
 mod docs;
 pub mod group;
 pub mod log_inspect;
@@ -88,7 +90,7 @@ pub enum Command {
     /// Create, change and delete topics, and write or read their records
     #[command(subcommand, after_help = TOPIC_HELP)]
     Topic(TopicCommand),
-    /// List partitions, move them between nodes, or elect their leaders
+    /// List partitions, move them between nodes, elect their leaders, or give up lost records
     #[command(subcommand, after_help = partition::HELP)]
     Partition(PartitionCommand),
     /// Show the progress of consumer groups, reset their offsets, or delete groups
@@ -114,7 +116,7 @@ pub enum Command {
     /// Restore a node or the metadata from a backup
     #[command(subcommand, after_help = backup::HELP)]
     Restore(RestoreCommand),
-    /// Inspect the log's files on disk
+    /// Inspect the log's files on disk, or have the running nodes check and repair them
     #[command(subcommand)]
     Log(LogCommand),
     /// Check this host, tune its kernel for a node, or measure its disk

@@ -8,6 +8,7 @@ use highwater_shards::ids::NodeId;
 use serde_json::{Value, json};
 
 use super::AdminArgs;
+use super::damage::accept;
 use super::moves::{self, Pace, layout};
 use super::output::{Table, count, list, printable, refused, show};
 use super::progress::step;
@@ -36,6 +37,9 @@ pub enum PartitionCommand {
     Cancel(Chosen),
     /// Make each partition's preferred (first) replica its leader
     Elect(ElectArgs),
+    /// Give up damaged records that no replica has, so that their partition is served again
+    #[command(after_help = accept::HELP)]
+    AcceptLoss(accept::AcceptLossArgs),
 }
 
 /// The partitions that a command changes.
@@ -95,10 +99,13 @@ pub struct ElectArgs {
 impl PartitionCommand {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        let (Self::List(ListArgs { targets, admin, .. })
-        | Self::Move(MoveArgs { chosen: Chosen { targets, admin }, .. })
-        | Self::Elect(ElectArgs { chosen: Chosen { targets, admin }, .. })
-        | Self::Cancel(Chosen { targets, admin })) = self;
+        let (targets, admin) = match self {
+            Self::List(ListArgs { targets, admin, .. })
+            | Self::Move(MoveArgs { chosen: Chosen { targets, admin }, .. })
+            | Self::Elect(ElectArgs { chosen: Chosen { targets, admin }, .. })
+            | Self::Cancel(Chosen { targets, admin }) => (targets, admin),
+            Self::AcceptLoss(args) => return args.run(out),
+        };
         let mut partitions = find(admin, targets)?;
         match self {
             Self::List(args) => {
@@ -111,6 +118,7 @@ impl PartitionCommand {
                 partitions.retain(|p| !args.unhealthy || trouble(p).is_some());
                 return render(&partitions, admin, out);
             }
+            Self::AcceptLoss(_) => unreachable!("it has returned above"),
             Self::Move(args) => args.run(&partitions)?,
             Self::Cancel(_) => {
                 partitions.retain(Partition::is_moving);
@@ -155,7 +163,7 @@ impl MoveArgs {
 }
 
 /// Returns the partitions of the targets, or all partitions if there are no targets.
-fn find(admin: &AdminArgs, targets: &[Target]) -> Result<Vec<Partition>, Failure> {
+pub(super) fn find(admin: &AdminArgs, targets: &[Target]) -> Result<Vec<Partition>, Failure> {
     let names = |target: &Target, p: &Partition| {
         target.topic == p.topic && target.partition.is_none_or(|index| index.cast_unsigned() == p.partition)
     };

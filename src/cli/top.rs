@@ -75,6 +75,14 @@ fn render(sample: &Value, rows: usize) -> String {
     text += &format!(
         "{stale}{offline} offline, {short} under min ISR, {under} under-replicated, {moving} moving\n"
     );
+    let damage =
+        ["damaged", "unrepairable", "comparing"].map(|key| overview["damage"][key].as_u64().unwrap_or(0));
+    if damage != [0; 3] {
+        let [damaged, unrepairable, comparing] = damage;
+        text += &format!(
+            "replicas: {damaged} damaged, {unrepairable} unrepairable, {comparing} comparing logs\n"
+        );
+    }
     for problem in items(&overview["problems"]).iter().take(rows) {
         text += &format!("{}: {}\n", cell(&problem["severity"]), cell(&problem["title"]));
         if let Some(remedy) = items(&problem["remedies"]).first() {

@@ -548,6 +548,16 @@ impl Loop {
                 }
                 let _ = reply.send(());
             }
+            Command::Repair { directives, reply } => {
+                // A shard that is still recovering would leave out the logs that it does not know yet.
+                let is_ready = self.core.control.is_ready();
+                for directive in directives.into_iter().filter(|_| is_ready) {
+                    for shard in (0..).map(ShardId).take(self.backlog.len()) {
+                        self.tell(shard, ToDriver::Control(FromControl::Repair(directive.clone())));
+                    }
+                }
+                let _ = reply.send(is_ready);
+            }
             Command::ReloadSecrets { security, reply } => {
                 let _ = reply.send(self.cluster.reload_secrets(&security));
             }

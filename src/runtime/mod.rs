@@ -11,6 +11,8 @@ pub(crate) mod certificates;
 mod cluster;
 #[cfg(feature = "node")]
 mod control_core;
+#[cfg(feature = "metrics")]
+pub(crate) mod damage;
 #[cfg(feature = "node")]
 pub(crate) mod data_dir;
 #[cfg(feature = "node")]

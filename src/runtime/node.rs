@@ -78,6 +78,14 @@ pub enum Command {
         /// Signals that the new rate limit has been queued for the shards.
         reply: oneshot::Sender<()>,
     },
+    /// Passes an operator's orders about damage to every shard.
+    #[doc(hidden)]
+    Repair {
+        /// What the shards are to do.
+        directives: Vec<highwater_shards::repair::Directive>,
+        /// Receives `false` if the node is not ready, and did nothing. Otherwise each later snapshot shows the effect.
+        reply: oneshot::Sender<bool>,
+    },
     /// Reads the cluster's secrets again, and uses them from now on.
     ReloadSecrets {
         /// The settings that say where to read the secrets from.

@@ -17,12 +17,15 @@ mod wait;
 
 use std::io::Write;
 
+use highwater_shards::ids::NodeId;
 use serde_json::{Value, json};
 
 use crate::cli::admin::{Admin, Client, LOOK_AGAIN, change, report};
-use crate::cli::output::{pretty, print, refused};
-use crate::cli::{AdminArgs, ClusterCommand, RemoveArgs};
+use crate::cli::output::{count, pretty, print, printable, refused};
+use crate::cli::progress::step;
+use crate::cli::{AdminArgs, ClusterCommand, RemoveArgs, damage};
 use crate::error::Failure;
+use crate::runtime::damage::Finding;
 use status::Status;
 
 impl ClusterCommand {
@@ -48,6 +51,7 @@ impl ClusterCommand {
             }
             Self::Remove(args) => remove(node, args, out),
             Self::Replace(args) => {
+                warn_if_needed(node, args.node);
                 let done = change(node, "/cluster/replace", &json!({ "node": args.node }))?;
                 report(out, &args.admin, &done)
             }
@@ -61,8 +65,33 @@ impl ClusterCommand {
 }
 
 fn status(node: &mut dyn Admin, args: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let (value, status) = look(node)?;
-    print(out, &if args.json { pretty(&value) } else { status.render() })
+    let (mut value, status) = look(node)?;
+    let mut text = status.render();
+    // The status needs no login, and must show while the cluster is in trouble.
+    if let Ok(Some(survey)) = damage::look_if_known(node) {
+        if !survey.replicas.is_empty() {
+            text += &format!("\n{}", damage::render(&survey.replicas));
+        }
+        if survey.unlisted > 0 {
+            text += &format!("and {}\n", count(survey.unlisted, "more damaged replica"));
+        }
+        value["damage"] = json!(survey);
+    }
+    print(out, &if args.json { pretty(&value) } else { text })
+}
+
+/// Describes a damaged replica whose repair may need the files of node `id`.
+fn needs_files_of(node: &mut dyn Admin, id: u32) -> Option<String> {
+    let survey = damage::look_if_known(node).ok()??;
+    let needs = |it: &&Finding| it.node.0 != id && it.is_damaged() && it.replicas.contains(&NodeId(id));
+    let summary = survey.replicas.iter().find(needs)?.summary();
+    Some(printable(&format!("{summary}, and node {id} may have the only good copy")))
+}
+
+fn warn_if_needed(node: &mut dyn Admin, id: u32) {
+    if let Some(why) = needs_files_of(node, id) {
+        step(&format!("warning: {why}: keep its data directory"));
+    }
 }
 
 fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
@@ -75,6 +104,11 @@ fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
 fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let RemoveArgs { node: id, force, admin } = args;
     let id = *id;
+    if *force {
+        warn_if_needed(node, id);
+    } else if let Some(why) = needs_files_of(node, id) {
+        return Err(refused(format!("{why}: remove it once `highwater cluster status` shows no damage")));
+    }
     let body = json!({ "node": id, "force": force });
     let mut done = change(node, "/cluster/remove", &body)?;
     while look(node)?.1.is_member(id) {

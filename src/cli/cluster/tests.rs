@@ -3,15 +3,21 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use highwater_shards::repair::RepairState;
+
 use super::*;
 use crate::cli::admin::Answer;
 use crate::cli::{JoinArgs, RemoveArgs, TransferArgs};
 use crate::error::ExitStatus;
+use crate::runtime::damage::Survey;
+use crate::runtime::damage::tests::{damaged, survey, whole};
 
 struct Script {
     answers: VecDeque<(&'static str, Answer)>,
     asked: Vec<String>,
     pauses_left: usize,
+    /// What the node knows of damage, or `None` if its release is older.
+    damage: Option<Survey>,
 }
 
 impl Script {
@@ -19,7 +25,7 @@ impl Script {
         let answers = answers
             .iter()
             .map(|(path, status, body)| (*path, Answer { status: *status, body: body.clone() }));
-        Self { answers: answers.collect(), asked: Vec::new(), pauses_left: 2 }
+        Self { answers: answers.collect(), asked: Vec::new(), pauses_left: 2, damage: None }
     }
 
     fn take(&mut self, path: &str, body: String) -> Result<Answer, Failure> {
@@ -33,6 +39,12 @@ impl Script {
 
 impl Admin for Script {
     fn get(&mut self, path: &str) -> Result<Answer, Failure> {
+        if path == "/cluster/damage" {
+            return Ok(Answer {
+                status: if self.damage.is_some() { 200 } else { 404 },
+                body: json!(self.damage),
+            });
+        }
         self.take(path, String::new())
     }
 
@@ -101,6 +113,20 @@ fn the_status_is_a_table_of_all_nodes() {
     let text =
         run(&ClusterCommand::Status(admin(false)), &mut Script::new(&[("/cluster", 200, waiting)])).unwrap();
     assert_eq!(text, "in no cluster yet: 1 of 3 seeds is there?[2J\n");
+}
+
+#[test]
+fn damage_is_in_the_status_and_keeps_the_other_replicas_in_the_cluster() {
+    let damage = Some(survey([whole(), damaged(RepairState::Rewriting { percent: 7 }), whole()]));
+    let node = |answers| Script { damage: damage.clone(), ..Script::new(answers) };
+    let status = [("/cluster", 200, cluster())];
+    let text = run(&ClusterCommand::Status(admin(false)), &mut node(&status)).unwrap();
+    assert!(text.contains("--all:0    2     offsets 10 to 19  rewriting a segment, 7%\n"), "{text}");
+    let remove = |node| ClusterCommand::Remove(RemoveArgs { node, force: false, admin: admin(false) });
+    let failure = run(&remove(3), &mut node(&[])).unwrap_err();
+    assert!(failure.message.contains("node 3 may have the only good copy"), "{failure}");
+    let asked = [("/cluster/remove", 409, json!({"error": "it was asked"}))];
+    assert_eq!(run(&remove(2), &mut node(&asked)).unwrap_err().message, "it was asked");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! `highwater cluster upgrade`: a rolling restart, in which a node restarts only while all replicas are in sync.
+//! `highwater cluster upgrade`: a rolling restart, in which a node restarts only while all replicas are in sync and whole.
 
 use std::io::Write;
 use std::process::Command;

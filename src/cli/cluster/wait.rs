@@ -1,15 +1,16 @@
-//! `highwater cluster wait`: waits until all nodes are up and all replicas are in sync.
+//! `highwater cluster wait`: waits until all nodes are up and all replicas are in sync and whole.
 
 use std::io::Write;
 
 use super::status::{Node, Status};
-use crate::cli::admin::report;
+use crate::cli::admin::{self, report};
 use crate::cli::output::{count, printable, refused};
 use crate::cli::progress::Progress;
-use crate::cli::{AdminArgs, moves, topic};
+use crate::cli::{AdminArgs, damage, moves, topic};
 use crate::client::Client;
 use crate::config::HostPort;
 use crate::error::{ExitStatus, Failure};
+use crate::runtime::damage::{Next, Silence};
 
 /// The lowest feature level at which nodes accept operator commands (`/nodes/order`) and serve `/cluster/moving`.
 pub(super) const ORDERS_LEVEL: u16 = 5;
@@ -35,7 +36,7 @@ pub(super) fn wait_until_whole(
     }
 }
 
-/// Returns the cluster's status if all nodes are up and all replicas are in sync. Fails otherwise.
+/// Returns the cluster's status if all nodes are up and all replicas are in sync and whole. Fails otherwise.
 ///
 /// `restarted` may hold a node as it was before a restart. The check then also fails until that node's incarnation
 /// number has increased.
@@ -55,10 +56,31 @@ fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<Status, Fa
             return Err(refused(format!("node {} has not restarted yet", node.id)));
         }
     }
-    match under_replicated(admin, &status)? {
+    let behind = under_replicated(admin, &status)?;
+    // Damage comes first, because it can be why replicas are out of sync.
+    check_damage(admin)?;
+    match behind {
         0 => Ok(status),
-        behind => Err(refused(format!("a replica is out of sync in {}", count(behind, "partition")))),
+        _ => Err(refused(format!("a replica is out of sync in {}", count(behind, "partition")))),
     }
+}
+
+/// Fails while a replica is damaged, or is elected and does not lead yet.
+fn check_damage(admin: &AdminArgs) -> Result<(), Failure> {
+    let Some(survey) = damage::look_if_known(&mut admin::Client::new(admin)?)? else { return Ok(()) };
+    if let Some(first) = survey.replicas.first() {
+        let mut why = first.summary();
+        if first.next != Next::Wait {
+            why += &format!(": {}", damage::advice(first));
+        }
+        if survey.replicas.len() > 1 {
+            why += &format!("; `highwater cluster status` lists {}", count(survey.replicas.len(), "replica"));
+        }
+        return Err(refused(printable(&why)));
+    }
+    // A node of an older release knows of no damage, and must not hold up its own upgrade.
+    let silent = survey.unknown.iter().find(|(_, why)| **why != Silence::TooOld);
+    silent.map_or(Ok(()), |(id, why)| Err(refused(damage::silence(*id, *why))))
 }
 
 fn under_replicated(admin: &AdminArgs, status: &Status) -> Result<usize, Failure> {

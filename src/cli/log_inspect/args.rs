@@ -4,12 +4,17 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+use crate::cli::damage::verify;
+
 /// The subcommands of `highwater log`.
 #[derive(Debug, Subcommand)]
 pub enum LogCommand {
     /// Print the contents of journal, segment, index and checkpoint files, and verify them in full
     #[command(after_help = INSPECT_HELP)]
     Inspect(InspectArgs),
+    /// Have the running nodes check all their segments now, and wait until the damage is repaired
+    #[command(after_help = verify::HELP)]
+    Verify(Box<verify::VerifyArgs>),
 }
 
 /// The arguments of `highwater log inspect`.

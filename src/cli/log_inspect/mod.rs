@@ -41,8 +41,10 @@ const DEPTH_MAX: usize = 3;
 impl LogCommand {
     /// Carries out the command, and prints to `out`, which is standard output.
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        let Self::Inspect(args) = self;
-        inspect(args, out)
+        match self {
+            Self::Inspect(args) => inspect(args, out),
+            Self::Verify(args) => args.run(out),
+        }
     }
 }
 

@@ -1,11 +1,12 @@
 //! The admin HTTP server: metrics, health, readiness and a summary of the
-//! cluster. Only the routes in `cluster`, `members` and `operations` can change anything.
+//! cluster. Only the routes in `cluster`, `damage`, `members` and `operations` can change anything.
 //!
 //! The server runs on the control core's thread, so an answer also proves that the control core is alive. The number of
 //! connections and the size of headers are limited, and connections time out. Only the mutating routes read request
 //! bodies.
 
 mod cluster;
+mod damage;
 pub(super) mod guard;
 pub(super) mod members;
 mod operations;
@@ -165,14 +166,20 @@ async fn answer(
     if cluster::is_change(path) || members::is_change(path) || Operation::of(path).is_some() {
         return change(request, client, commands).await;
     }
+    if damage::is_change(path) {
+        return damage::change(request, client, page).await;
+    }
     if request.method() != Method::GET && request.method() != Method::HEAD {
         return not_allowed("GET, HEAD", "only GET is answered here\n");
     }
-    if matches!(path, "/cluster/layout" | "/cluster/moving") {
+    if matches!(path, "/cluster/layout" | "/cluster/moving" | "/cluster/damage") {
         if request.extensions().get::<guard::Superuser>().is_none()
             && let Err((status, why)) = page::check_host(&page.hosts, request.headers())
         {
             return cluster::refused(status, &why);
+        }
+        if path == "/cluster/damage" {
+            return damage::look(page).await;
         }
         return operations::layout(path == "/cluster/moving", commands).await;
     }

@@ -162,7 +162,7 @@ async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> 
     tokio::task::spawn_blocking(work).await.map_err(|_| stopping())
 }
 
-fn respond(result: Result<String, Unchanged>) -> Answer {
+pub(super) fn respond(result: Result<String, Unchanged>) -> Answer {
     match result {
         Ok(body) => typed(StatusCode::OK, "application/json", body),
         Err(unchanged) => cluster::answer(&Err(unchanged)),
@@ -182,7 +182,7 @@ fn partitions(body: &[u8]) -> Result<Vec<Reassignment>, Unchanged> {
     Ok(read::<Vec<_>>(body)?.into_iter().map(one).collect())
 }
 
-fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Unchanged> {
+pub(super) fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Unchanged> {
     serde_json::from_slice(body).map_err(invalid)
 }
 

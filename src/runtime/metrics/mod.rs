@@ -7,6 +7,7 @@
 mod certificates;
 mod lag;
 mod peers;
+mod repair;
 mod replication;
 
 use std::fmt::{Display, Write as _};
@@ -448,6 +449,7 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
         }
     }
     replication::render(out, &up);
+    repair::render(out, &up);
     let name = "highwater_connections_closed_total";
     out.family(name, Kind::Counter, "Client connections closed, by reason.");
     for (shard, stats) in &up {

@@ -6,10 +6,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use highwater_shards::ids::{PartitionId, PartitionIndex, TopicId};
+use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::Gate;
+use highwater_shards::repair::Directive;
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
 
-use super::query::{Excerpt, GroupFigures, NodeFigures, Position, Query, SCHEMA, TopicFigures};
+use super::query::{Excerpt, GroupFigures, NodeFigures, Position, Query, RepairOrder, SCHEMA, TopicFigures};
 use super::sampler::{Sample, Sampler};
 use super::{QUERY_TIME_MAX, files, messages, off_core};
 use crate::config::{Config, CoreId};
@@ -17,6 +19,7 @@ use crate::metadata::groups::request::{FetchOffsets, GroupReply, GroupRequest, L
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::net::body::seal;
+use crate::runtime::damage::{Report, Silence};
 use crate::runtime::{Command, ask};
 
 /// Maximum number of queries in progress. Further ones are refused.
@@ -30,6 +33,7 @@ const MESSAGES_MAX: u64 = 50;
 const EXCERPTS_MAX: usize = 8;
 
 pub struct Local {
+    started_ms: i64,
     data_dir: PathBuf,
     gates: Vec<Gate>,
     /// Sends commands to the control core. It is weak, because a strong sender would keep the node running after all
@@ -55,6 +59,7 @@ impl Local {
         let cpus = cores.iter().map(|core| core.map(|core| core.0));
         let data_dir = &config.storage.data_dir;
         Self {
+            started_ms: clock::wall_ms(),
             data_dir: std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone()),
             gates: gates.to_vec(),
             commands: commands.downgrade(),
@@ -77,7 +82,17 @@ impl Local {
     /// Answers a query from the admin page with this node's data, serialized for the wire. Returns an error message if
     /// the node cannot answer, for example because too many queries are in progress.
     pub async fn answer(self: Arc<Self>, query: Query) -> Result<Vec<u8>, String> {
-        let _permit = self.queries.try_acquire().map_err(|_| "too many queries at once")?;
+        let _permit = match self.queries.try_acquire() {
+            Ok(permit) => permit,
+            // A refusal of these queries means that the node does not know them.
+            Err(_) if matches!(query, Query::Damage | Query::Repair(_)) => {
+                return Ok(seal(SCHEMA, &Err::<Report, _>(Silence::NoAnswer)));
+            }
+            Err(_) => return Err("too many queries at once".into()),
+        };
+        if let Query::Repair(order) = query {
+            return Ok(seal(SCHEMA, &self.repair(order).await));
+        }
         let sample = self.sampler.lock().await.sample().await;
         let is_partial = sample.cores.iter().any(|core| core.figures.is_silent);
         Ok(match query {
@@ -90,6 +105,11 @@ impl Local {
                 let data_dir = self.data_dir.clone();
                 seal(SCHEMA, &off_core(move || files::measure(&data_dir)).await)
             }
+            Query::Damage => {
+                let report = Report { started_ms: self.started_ms, shards: sample.repairs.clone() };
+                seal(SCHEMA, &Ok::<_, Silence>(report))
+            }
+            Query::Repair(_) => unreachable!("it was answered above"),
             Query::Cores => seal(SCHEMA, &sample.cores),
             Query::Topics => off_core(move || seal(SCHEMA, &topics(&sample))).await,
             Query::Replicas(ids) => {
@@ -105,6 +125,24 @@ impl Local {
                 let _reading = turn.map_err(|_| "an earlier read of messages has not ended")?;
                 seal(SCHEMA, &self.messages(&sample, topic, partition, position).await)
             }
+        })
+    }
+
+    async fn repair(&self, order: Option<RepairOrder>) -> Result<Report, Silence> {
+        let directives = match order {
+            None => Vec::new(),
+            Some(RepairOrder::Verify) => vec![Directive::Verify],
+            Some(RepairOrder::AcceptLoss(all)) => all.into_iter().map(Directive::AcceptLoss).collect(),
+        };
+        if self.command(|reply| Command::Repair { directives, reply }).await != Some(true) {
+            return Err(Silence::NotReady);
+        }
+        // A shard gets this request through the same queue as the order, and so after it.
+        let snapshot = self.command(|reply| Command::Snapshot { reply }).await.ok_or(Silence::NotReady)?;
+        let shards = snapshot.shards.into_iter().map(|(_, stats)| Some(stats?.repair));
+        Ok(Report {
+            started_ms: self.started_ms,
+            shards: shards.collect::<Option<_>>().ok_or(Silence::NoAnswer)?,
         })
     }
 

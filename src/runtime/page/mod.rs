@@ -7,6 +7,7 @@
 //! 1. `query` defines the queries and their answers.
 //! 2. `sampler`, `messages` and `local` answer queries about a single node.
 //! 3. `overview`, `problems`, `topics`, `groups` and `cores` build the JSON of each view, which `assets/` renders.
+//! 4. `repair` serves the commands about damage, with the same queries.
 
 mod cores;
 mod files;
@@ -16,6 +17,7 @@ mod messages;
 mod overview;
 mod problems;
 mod query;
+mod repair;
 mod sampler;
 mod topics;
 
@@ -31,7 +33,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::Instant;
 
 pub(super) use self::local::Local;
-pub(super) use self::query::Position;
+pub(super) use self::query::{Position, RepairOrder};
 use self::query::{Query, ReplicaFigures, SCHEMA};
 use super::cluster::{CALL_QUERY, Cluster};
 use crate::config::{AdminMessages, Config};
@@ -166,7 +168,11 @@ impl Relay {
         tokio::task::spawn_local(async move {
             while let Some(Call { to, query, reply }) = calls.recv().await {
                 let peers = peers.clone();
-                let deadline = if matches!(query, Query::Node) { OVERVIEW_TIME_MAX } else { QUERY_TIME_MAX };
+                let deadline = if matches!(query, Query::Node | Query::Damage) {
+                    OVERVIEW_TIME_MAX
+                } else {
+                    QUERY_TIME_MAX
+                };
                 tokio::task::spawn_local(async move {
                     let body = seal(SCHEMA, &query).into();
                     // The viewer may be gone.

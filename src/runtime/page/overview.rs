@@ -12,6 +12,7 @@ use super::query::{NodeFigures, Query};
 use super::{Answers, Page, off_core};
 use crate::metadata::image::{DiskId, NodeInfo};
 use crate::net::CallError;
+use crate::runtime::damage::Survey;
 use crate::runtime::{Command, Snapshot};
 
 /// How long an overview is served before a new one is made.
@@ -27,14 +28,23 @@ impl Page {
         let snapshot = self.local.command(|reply| Command::Snapshot { reply }).await?;
         // Fenced nodes are asked too, to tell one that is starting from one that is down.
         let queries = snapshot.image.nodes.keys().map(|node| (*node, Query::Node)).collect();
-        let (answers, this, addresses) = (self.ask(queries).await, self.node, self.addresses.clone());
-        let json = off_core(move || render(this, &snapshot, &answers, &addresses)).await;
+        let (answers, damage) = tokio::join!(self.ask(queries), self.ask_all(&snapshot.image, Query::Damage));
+        let (this, addresses) = (self.node, self.addresses.clone());
+        let json =
+            off_core(move || render(this, &snapshot, &answers, &damage.survey(&snapshot.image), &addresses))
+                .await;
         *latest = Some((Instant::now(), json.clone()));
         Some(json)
     }
 }
 
-fn render(this: NodeId, snapshot: &Snapshot, answers: &Answers, addresses: &Addresses) -> String {
+fn render(
+    this: NodeId,
+    snapshot: &Snapshot,
+    answers: &Answers,
+    survey: &Survey,
+    addresses: &Addresses,
+) -> String {
     let (image, nodes) = (&*snapshot.image, nodes(snapshot, answers));
     let waits_for = snapshot.forming.as_deref().or(snapshot.waits_for.as_deref()).filter(|_| !snapshot.ready);
     let facts = Facts {
@@ -42,6 +52,7 @@ fn render(this: NodeId, snapshot: &Snapshot, answers: &Answers, addresses: &Addr
         nodes: &nodes,
         has_controller: snapshot.control.leader.is_some(),
         waits_for,
+        survey,
         addresses,
     };
     let (health, problems) = facts.diagnose();
@@ -52,6 +63,11 @@ fn render(this: NodeId, snapshot: &Snapshot, answers: &Answers, addresses: &Addr
         "topics": image.topic_count(),
         "partitions": image.partition_count(),
         "health": health,
+        "damage": {
+            "damaged": survey.total(|node| node.damaged),
+            "unrepairable": survey.total(|node| node.unrepairable),
+            "comparing": survey.total(|node| node.comparing),
+        },
         "problems": problems,
         "nodes": nodes,
         "flags": addresses,

@@ -26,9 +26,19 @@ pub enum Query {
     /// Requests an [`Excerpt`] of `partition`, if the node leads it. If `partition` is `None`, the node returns
     /// excerpts of the busiest partitions that it leads in `topic`.
     Messages { topic: TopicId, partition: Option<PartitionIndex>, position: Position },
-    /// Requests the node's [`FileFigures`]. It is the last variant, so that the schema stays: a node of an older release
-    /// refuses only this query.
+    /// Requests the node's [`FileFigures`]. New variants come last, so that the schema stays: a node of an older
+    /// release refuses only these queries.
     Files,
+    /// Requests a `Result<Report, Silence>` of the node's damage, from the sample that all viewers share.
+    Damage,
+    /// Requests the same from the shards themselves, after they have taken the order, if there is one.
+    Repair(Option<RepairOrder>),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum RepairOrder {
+    Verify,
+    AcceptLoss(Vec<PartitionId>),
 }
 
 /// The disk space that a node takes beside its partitions' logs.

@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use highwater_shards::ids::{Map, PartitionId, ShardId};
 use highwater_shards::observation::{Observation, Replica, Stream};
 use highwater_shards::reactor::outside::Gate;
+use highwater_shards::repair::RepairStats;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -35,6 +36,7 @@ pub struct Sample {
     pub cores: Vec<CoreDetail>,
     pub streams: Vec<StreamFigures>,
     pub replicas: BTreeMap<PartitionId, ReplicaFigures>,
+    pub repairs: Vec<RepairStats>,
 }
 
 pub struct Sampler {
@@ -155,6 +157,7 @@ impl Sample {
             traces: median.cloned().zip(traces.last().cloned()),
         });
         self.replicas.extend(replicas.into_iter().map(|replica| (replica.state.partition, replica)));
+        self.repairs.push(new.repair.clone());
         for &to in &new.streams {
             let is_same = |old: &&Stream| (old.node, old.shard) == (to.node, to.shard);
             let sent = old.streams.iter().find(is_same).unwrap_or(&to).bytes_sent;

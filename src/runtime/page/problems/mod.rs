@@ -1,5 +1,7 @@
 //! Describes each of a cluster's problems in plain text, with the commands that fix it. This code does no I/O.
 
+mod damage;
+
 use std::net::{Ipv4Addr, SocketAddr};
 
 use highwater_shards::ids::NodeId;
@@ -9,6 +11,7 @@ use super::query::{CoreFigures, NodeFigures};
 use super::topics::Health;
 use crate::config::{AdminAccess, Config};
 use crate::metadata::image::{Image, PartitionState, Topic};
+use crate::runtime::damage::Survey;
 use crate::text::command;
 
 /// An in-sync follower is reported as slow once its lag reaches this many microseconds.
@@ -20,6 +23,7 @@ const SATURATED: f32 = 0.9;
 const DISK_LOW: f64 = 0.10;
 const DISK_CRITICAL: f64 = 0.03;
 const READ_LOG: &str = "journalctl -u highwater -n 100";
+const START: &str = "sudo systemctl start highwater";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -121,6 +125,7 @@ pub struct Facts<'a> {
     pub has_controller: bool,
     /// The reason why this node is not ready, if there is one.
     pub waits_for: Option<&'a str>,
+    pub survey: &'a Survey,
     pub addresses: &'a Addresses,
 }
 
@@ -132,6 +137,7 @@ impl Facts<'_> {
         problems.extend(self.of_controller());
         problems.extend(self.of_disks());
         problems.extend(self.of_removed());
+        problems.extend(self.of_damage());
         for node in self.nodes {
             let Some(figures) = &node.figures else { continue };
             problems.extend(self.of_cores(node.id, figures));
@@ -174,8 +180,7 @@ impl Facts<'_> {
         let problem =
             |severity, what: &str, detail: &str| Problem::new(severity, format!("Node {id} {what}"), detail);
         let gone = |what, detail: String| {
-            problem(Critical, what, &detail)
-                .remedy("On its host, start it if it has stopped", "sudo systemctl start highwater")
+            problem(Critical, what, &detail).remedy("On its host, start it if it has stopped", START)
         };
         Some(match node.state {
             State::Up => return None,
@@ -218,12 +223,7 @@ impl Facts<'_> {
             format!("Other nodes have yet to take {left}. If too few nodes are left for that, add one.");
         let problem =
             Problem::new(Warning, format!("Node {id} was removed, but is not replaced yet"), detail);
-        Some(
-            problem.remedy(
-                "On a new host, with a new node id and the same seeds",
-                "sudo systemctl start highwater",
-            ),
-        )
+        Some(problem.remedy("On a new host, with a new node id and the same seeds", START))
     }
 
     /// Returns a problem if any disk is low on space. Disks tend to fill together, so only the fullest is described.
@@ -258,15 +258,6 @@ impl Facts<'_> {
             )
             .remedy("Let other nodes lead", self.by_admin(&format!("cluster drain {id}")))
         });
-        let damaged = first(|core| core.damaged_batches > 0).map(|_| {
-            Problem::new(
-                Critical,
-                format!("Node {id} has damaged records"),
-                "A batch failed its check when it was read from a segment.",
-            )
-            .remedy("Let other nodes serve its consumers", self.by_admin(&format!("cluster drain {id}")))
-            .remedy("On its host, find the damage", command("log inspect", &figures.data_dir, ""))
-        });
         let saturated = first(|core| core.busy >= SATURATED).map(|shard| {
             Problem::new(
                 Warning,
@@ -275,7 +266,7 @@ impl Facts<'_> {
             )
             .remedy("Move one of them to other nodes", self.by_admin("partition move TOPIC:0 --to 1,2,3"))
         });
-        [silent, damaged, saturated].into_iter().flatten().collect()
+        [silent, saturated].into_iter().flatten().collect()
     }
 
     fn of_follower(&self, id: NodeId) -> Option<Problem> {
@@ -385,9 +376,13 @@ fn names(topics: &[&Topic]) -> String {
 mod tests {
     use std::sync::Arc;
 
+    use highwater_shards::repair::RepairState;
+
     use super::super::query::StreamFigures;
     use super::*;
     use crate::metadata::image::NodeInfo;
+    use crate::runtime::damage::Silence;
+    use crate::runtime::damage::tests::{damaged, survey, whole};
 
     /// Returns an image with one partition per `(ISR, replicas being added)` pair. Every partition is on nodes 1 to 3.
     fn image(partitions: &[(&[u32], &[u32])]) -> Image {
@@ -418,17 +413,57 @@ mod tests {
         Node { id: NodeId(id), state, figures: Some(NodeFigures::default()), ..Node::default() }
     }
 
-    /// Returns the titles of the problems. Also checks that the CLI accepts every suggested command.
     fn titles(image: &Image, nodes: &[Node], has_controller: bool) -> Vec<String> {
+        let problems = problems(image, nodes, has_controller, &Survey::default());
+        problems.into_iter().map(|problem| problem.title).collect()
+    }
+
+    /// Returns the problems. Also checks that the CLI accepts every suggested command.
+    fn problems(image: &Image, nodes: &[Node], has_controller: bool, survey: &Survey) -> Vec<Problem> {
         let addresses = &Addresses { admin: " --admin h:1".into(), bootstrap: " -b h:2".into() };
-        let (_, problems) = Facts { image, nodes, has_controller, waits_for: None, addresses }.diagnose();
+        let (_, problems) =
+            Facts { image, nodes, has_controller, waits_for: None, survey, addresses }.diagnose();
         #[cfg(feature = "cli")]
         for Remedy { command, .. } in problems.iter().flat_map(|problem| &problem.remedies) {
             if command.starts_with("highwater ") {
                 <crate::cli::Cli as clap::Parser>::try_parse_from(command.split(' ')).expect(command);
             }
         }
-        problems.into_iter().map(|problem| problem.title).collect()
+        problems
+    }
+
+    #[test]
+    fn damage_is_one_problem_for_each_partition_and_a_loss_is_never_the_first_step() {
+        let steps = |third| {
+            let survey = survey([damaged(RepairState::Unrepairable), damaged(RepairState::Waiting), third]);
+            let [problem] = &problems(&image(&[]), &[], true, &survey)[..] else { panic!("not one problem") };
+            assert_eq!(
+                problem.title,
+                "--all:0 is damaged on node 1 and lacks offsets 10 to 19 (unrepairable)"
+            );
+            problem.remedies.iter().map(|remedy| remedy.command.clone()).collect::<Vec<_>>()
+        };
+        assert_eq!(
+            steps(whole()),
+            ["highwater log verify --admin h:1", "highwater partition accept-loss --admin h:1 -- --all:0"]
+        );
+        assert_eq!(
+            steps(Err(Silence::Down)),
+            [START, "highwater partition accept-loss --force --admin h:1 -- --all:0"]
+        );
+    }
+
+    #[test]
+    fn damage_that_was_repaired_is_a_notice() {
+        let mut survey = survey([whole(), whole(), whole()]);
+        let counts = survey.nodes.get_mut(&NodeId(2)).unwrap();
+        (counts.repairs, counts.set_aside_offsets) = (1, 5);
+        let problems = problems(&image(&[]), &[node(1, State::Up), node(2, State::Up)], true, &survey);
+        let problems: Vec<_> = problems.iter().map(|problem| (problem.severity, &*problem.title)).collect();
+        assert_eq!(
+            problems,
+            [(Warning, "Node 2 has set records aside"), (Notice, "Node 2 had damaged files")]
+        );
     }
 
     #[test]
@@ -468,8 +503,8 @@ mod tests {
         };
         let nodes = [Node { figures: Some(figures), ..node(1, State::Up) }, node(2, State::Up)];
         let expected = [
-            "Core 0 of node 1 does not answer",
             "Node 1 has damaged records",
+            "Core 0 of node 1 does not answer",
             "The disk of node 1 is 92% full",
             "Core 0 of node 1 is saturated",
             "Node 2 is a slow follower",

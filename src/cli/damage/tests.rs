@@ -1,0 +1,126 @@
+//! Tests of `log verify` and `partition accept-loss` against a scripted node.
+
+use std::collections::VecDeque;
+
+use clap::Parser as _;
+use highwater_shards::repair::RepairState::{Unrepairable, Waiting};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::cli::admin::Answer;
+use crate::cli::{Cli, Command, LogCommand, PartitionCommand};
+use crate::error::ExitStatus;
+use crate::runtime::damage::tests::{damaged, survey, whole};
+
+/// Answers each request with the next survey, and repeats the last one.
+struct Script {
+    surveys: VecDeque<Survey>,
+    orders: Vec<Value>,
+}
+
+impl Admin for Script {
+    fn get(&mut self, _: &str) -> Result<Answer, Failure> {
+        let body = json!(self.surveys[0]);
+        if self.surveys.len() > 1 {
+            self.surveys.pop_front();
+        }
+        Ok(Answer { status: 200, body })
+    }
+
+    fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure> {
+        self.orders.push(body.clone());
+        self.get(path)
+    }
+
+    fn pause(&mut self, _: Duration) -> bool {
+        false
+    }
+}
+
+/// Returns the command's result, its output, and the orders that it gave.
+fn run(line: &str, surveys: &[Survey]) -> (Result<(), Failure>, String, Vec<Value>) {
+    let mut node = Script { surveys: surveys.iter().cloned().collect(), orders: Vec::new() };
+    let mut out = Vec::new();
+    let result = match Cli::parse_from(format!("highwater {line} --timeout 1").split(' ')).into_command() {
+        Command::Log(LogCommand::Verify(args)) => args.run_with(&mut node, &mut out),
+        Command::Partition(PartitionCommand::AcceptLoss(args)) => args.run_with(&mut node, &mut out),
+        other => panic!("{other:?}"),
+    };
+    (result, String::from_utf8(out).unwrap(), node.orders)
+}
+
+fn all_whole() -> Survey {
+    survey([whole(), whole(), whole()])
+}
+
+fn lost() -> Survey {
+    survey([damaged(Unrepairable), damaged(Waiting), damaged(Waiting)])
+}
+
+fn with_node_2(change: impl FnOnce(&mut crate::runtime::damage::Counts)) -> Survey {
+    let mut survey = all_whole();
+    change(survey.nodes.get_mut(&NodeId(2)).unwrap());
+    survey
+}
+
+#[test]
+fn verify_waits_for_the_checks_and_names_what_they_find() {
+    let (result, text, orders) =
+        run("log verify", &[all_whole(), with_node_2(|it| it.checks_left = 3), lost()]);
+    assert_eq!(orders, [json!({"nodes": [1, 2, 3]})]);
+    assert_eq!(result.unwrap_err().status, ExitStatus::Damaged);
+    assert!(text.contains("--all:0    1     offsets 10 to 19  unrepairable\n"), "{text}");
+    assert!(text.contains("`highwater partition accept-loss -- --all:0`"), "{text}");
+}
+
+#[test]
+fn verify_orders_again_when_a_node_has_restarted() {
+    let surveys = [all_whole(), with_node_2(|it| it.checks_left = 3), with_node_2(|it| it.started_ms = 2)];
+    let (result, _, orders) = run("log verify", &surveys);
+    assert_eq!((result, &orders[1..]), (Ok(()), &[json!({"nodes": [2]})][..]));
+}
+
+#[test]
+fn verify_takes_no_node_for_whole_that_it_has_not_checked() {
+    let surveys = [survey([whole(), Err(Silence::Down), Err(Silence::TooOld)])];
+    for line in ["log verify", "log verify --no-wait"] {
+        let why = run(line, &surveys).0.unwrap_err().message;
+        assert!(why.contains("node 2 is down") && why.contains("node 3 runs a release"), "{why}");
+    }
+    assert_eq!(run("log verify --node 1", &surveys).0, Ok(()));
+    assert_eq!(run("log verify --node 4", &surveys).0.unwrap_err().message, "node 4 is not in the cluster");
+    let stuck = run("log verify", &[with_node_2(|it| it.checks_left = 3)]).0.unwrap_err();
+    assert_eq!(stuck.message, "not checked: the check of node 2 does not advance");
+}
+
+#[test]
+fn a_loss_is_only_shown_without_yes_and_only_for_the_chosen_partition() {
+    let (result, text, orders) = run("partition accept-loss --all", &[lost()]);
+    assert!(result.is_ok() && orders.is_empty() && text.contains("offsets 10 to 19"), "{text}");
+    let (result, text, orders) = run("partition accept-loss other --yes", &[lost()]);
+    assert!(result.is_ok() && orders.is_empty() && text.starts_with("nothing to give up"), "{text}");
+}
+
+#[test]
+fn a_loss_that_a_dead_node_may_prevent_needs_force() {
+    let waiting = survey([damaged(Waiting), whole(), Err(Silence::Down)]);
+    let (result, _, orders) = run("partition accept-loss --all --yes", std::slice::from_ref(&waiting));
+    assert!(result.unwrap_err().message.contains("start node 3") && orders.is_empty());
+    // The order is given, and the scripted node does not act on it.
+    let (result, _, orders) = run("partition accept-loss --all --yes --force", &[waiting]);
+    assert!(result.unwrap_err().message.starts_with("not finished"));
+    assert_eq!(orders, [json!([{"topic": "--all", "partition": 0, "node": 1}])]);
+}
+
+#[test]
+fn the_order_follows_the_lead() {
+    let mut passed = survey([whole(), damaged(Unrepairable), whole()]);
+    passed.replicas[0].leader = Some(NodeId(2));
+    let surveys = [lost(), all_whole(), passed, with_node_2(|it| it.lost_offsets = 4)];
+    let (result, text, orders) = run("partition accept-loss --all --yes", &surveys);
+    assert_eq!(orders.iter().map(|order| order[0]["node"].clone()).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(
+        (result, &*text),
+        (Ok(()), "--all:0: gave up offsets 10 to 19\nlost within these ranges: 4 offsets\n")
+    );
+}

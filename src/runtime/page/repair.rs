@@ -1,0 +1,40 @@
+//! Asks all nodes what they know of damage, and passes an operator's orders to check or give up records on to them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use highwater_shards::ids::NodeId;
+
+use super::query::{Query, RepairOrder, SCHEMA};
+use super::{Answers, Page, off_core};
+use crate::metadata::image::Image;
+use crate::net::CallError;
+use crate::net::body::open;
+use crate::runtime::damage::{Silence, Survey};
+
+impl Page {
+    /// Gives each node its order, if it has one, and returns what all nodes know afterwards.
+    pub async fn survey(&self, image: Arc<Image>, mut orders: BTreeMap<NodeId, RepairOrder>) -> Survey {
+        let running = image.nodes.values().filter(|node| !node.fenced);
+        let queries = running.map(|node| (node.id, Query::Repair(orders.remove(&node.id)))).collect();
+        let answers = self.ask(queries).await;
+        off_core(move || answers.survey(&image)).await
+    }
+}
+
+impl Answers {
+    /// Decodes the answers to [`Query::Damage`] or [`Query::Repair`]. A node that was not asked is down.
+    pub(super) fn survey(&self, image: &Image) -> Survey {
+        let mut reports: BTreeMap<_, _> =
+            image.nodes.keys().map(|node| (*node, Err(Silence::Down))).collect();
+        for (node, answer) in &self.0 {
+            let report = match answer {
+                Ok(bytes) => open(SCHEMA, bytes).unwrap_or(Err(Silence::TooOld)),
+                Err(CallError::Refused(_)) => Err(Silence::TooOld),
+                Err(_) => Err(Silence::NoAnswer),
+            };
+            reports.insert(*node, report);
+        }
+        Survey::of(image, reports)
+    }
+}
