@@ -61,12 +61,12 @@ def free_ports(count):
 class Node:
     """A node that stands alone, or one of those that listen for each other on `peers`."""
 
-    def __init__(self, binary, home, number=1, peers=(), settings=(), host="127.0.0.1", launcher=()):
+    def __init__(self, binary, home, number=1, peers=(), settings=(), host="127.0.0.1", launcher=(), admin_host=None):
         self.host, self.launcher = host, launcher
         self.client, self.admin = free_ports(2)
         self.log = (home / f"node-{number}.log").open("wb")
         self.command = [binary, "serve", "--profile", "dev", "--data-dir", str(home / f"node-{number}")]
-        self.command += ["--listen", f"{host}:{self.client}", "--admin", f"{host}:{self.admin}"]
+        self.command += ["--listen", f"{host}:{self.client}", "--admin", f"{admin_host or host}:{self.admin}"]
         if peers:
             settings = (
                 "cluster.mode=cluster",
