@@ -38,8 +38,12 @@ class Network:
     def cut_off(self, host, is_cut):
         """Drops the packets between a node and the others, or ends that. Clients still reach it."""
         for other in set(map(self.host, self.spaces)) - {host}:
-            for source, target in ((host, other), (other, host)):
-                ip(f"rule {'add' if is_cut else 'del'} from {source} to {target} blackhole")
+            self.cut_link(host, other, is_cut)
+
+    def cut_link(self, host, other, is_cut):
+        """Drops the packets between two nodes, or ends that."""
+        for source, target in ((host, other), (other, host)):
+            ip(f"rule {'add' if is_cut else 'del'} from {source} to {target} blackhole")
 
     def close(self):
         for space in self.spaces.values():

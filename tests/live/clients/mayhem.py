@@ -1,0 +1,226 @@
+#!/usr/bin/env python3
+"""Four nodes with all features in use, under all faults that they are to survive:
+tests/live/clients/mayhem.py BINARY [--seconds N] [--seed N] [--faults KIND,...]
+
+Idempotent producers write plain, compacted and short-lived topics. A group copies one of them to three such topics in
+transactions, and aborts some. Other groups read along. Meanwhile replicas move, links are cut (as root), nodes are paused,
+stopped, killed, and kept away for longer than retention and tombstones last, and the logs of one node at a time are damaged.
+
+After each fault the cluster must become whole, and every client must get on. At the end every replica leads in turn and is read: it
+must have each acknowledged record once and in order, nothing aborted, no deleted key, and no open transaction. The seed
+chooses the faults; their timing differs from run to run.
+"""
+
+import argparse
+import collections
+import itertools
+import os
+import pathlib
+import random
+import shutil
+import signal
+import sys
+import tempfile
+import time
+import traceback
+
+from fleet import SMALL, Fleet
+from mayhem_checks import check_replica, describe_standstill
+from mayhem_clients import (
+    BRIEF,
+    PROCESSORS,
+    TABLE,
+    TOPICS,
+    Processor,
+    Reader,
+    Writer,
+    partitions_of,
+)
+from mayhem_faults import Faults, internal_partitions, is_moving
+from network import Network
+
+SETTINGS = SMALL | {"storage.scrub_interval_ms": 30_000, "cluster.groups.consumer_session_timeout_ms": 10_000}
+# Records at once, and the rest after them in seconds. All records of `seldom` expire between two bursts. Those of `bulk`
+# fill journal files, which are then adopted.
+LOADS = {"plain": (2, 0.2), "table": (2, 0.2), "brief": (2, 0.2), "seldom": (3, 6), "bulk": (100, 15)}
+# Not to hold up each round, these need not get on in every one.
+SLOW = ("writer-seldom", "writer-bulk")
+
+
+def tell(what):
+    print(time.strftime("%T", time.gmtime()), what, file=sys.stderr, flush=True)
+
+
+class Mayhem:
+    def __init__(self, fleet, seed):
+        self.fleet, self.random, self.longest_wait_s = fleet, random.Random(seed), 0
+        self.faults, self.may_commit, attempts = Faults(fleet, self.random), set(), itertools.count()
+        self.writers = {topic: Writer(fleet, topic, *load) for topic, load in LOADS.items()}
+        self.processors = [Processor(fleet, f"processor-{n}", attempts, self.may_commit) for n in (1, 2)]
+        self.readers = [
+            Reader(fleet, "plain", {"group.protocol": "consumer"}, self.may_commit),
+            Reader(fleet, "plain-copy", {"client.rack": "rack-2", "session.timeout.ms": 10_000}, self.may_commit),
+        ]
+        self.clients = [*self.writers.values(), *self.processors, *self.readers]
+
+    def begin(self):
+        self.fleet.settle()
+        for topic, config in TOPICS.items():
+            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config)
+        for client in self.clients:
+            client.thread.start()
+        self.await_progress()
+
+    def await_clients(self, what, behind):
+        """Waits until `behind` names no client. The cluster is whole, so nothing excuses them."""
+        began = time.monotonic()
+
+        def is_done():
+            for client in self.clients:
+                if client.failure:
+                    raise AssertionError(f"{client.name}: {client.failure}") from client.failure
+            return not behind()
+
+        try:
+            self.fleet.until(what, is_done)
+        except AssertionError as why:
+            if stuck := [client for client in self.clients if client.failure] or behind():
+                path = self.fleet.home / "clients.txt"
+                path.write_text(describe_standstill(self.fleet, self.clients, stuck))
+                why.add_note(f"{', '.join(client.name for client in stuck)}: see {path}")
+            raise
+        self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - began)
+
+    def await_progress(self):
+        before = {client: client.progress for client in self.clients if client.name not in SLOW}
+        self.await_clients("all clients to get on", lambda: [c for c, progress in before.items() if c.progress <= progress])
+
+    def await_whole(self):
+        self.fleet.settle()
+        self.fleet.until("the moves to end", lambda: not is_moving(self.fleet))
+        if self.faults.is_damaged:
+            self.fleet.verify()
+            self.faults.is_damaged = False
+
+    def inflict(self, seconds, names):
+        """Draws the kinds without putting them back, so that a run of some minutes has all of them."""
+        kinds, end = self.faults.kinds(), time.monotonic() + seconds
+        assert set(names) <= set(kinds), f"the kinds of faults are {', '.join(kinds)}"
+        names = names or list(kinds)
+        while True:
+            for name in self.random.sample(names, len(names)):
+                n = self.random.choice(list(self.fleet.nodes))
+                tell(f"{name}, node {n}")
+                kinds[name](n)
+                self.faults.counts[name] += 1
+                self.await_whole()
+                self.await_progress()
+                # Otherwise the replicas that were hurt would seldom lead under load.
+                if mine := [name for name, each in self.faults.some_partitions(8).items() if n in each["replicas"]]:
+                    self.fleet.lead(n, *mine)
+                if time.monotonic() > end:
+                    return
+
+    def end_clients(self, clients):
+        for client in clients:
+            client.over.set()
+        self.await_clients("the clients to end", lambda: [client for client in clients if client.thread.is_alive()])
+
+    def drain(self):
+        """Ends the load, with records left in all topics. A consumer that is slower than tombstones may miss one, so
+        they stay from now on."""
+        for topic, config in TOPICS.items():
+            if config in (BRIEF, TABLE):
+                self.fleet.alter(topic, "retention.ms" if config is BRIEF else "delete.retention.ms", 86_400_000)
+        self.await_progress()
+        self.end_clients(self.writers.values())
+        count, partitions = self.writers["plain"].sent, partitions_of("plain")
+        is_behind = lambda reader: any(len(offsets) < count for offsets in reader.offsets.values())
+        self.await_clients("all to be copied and read", lambda: [*self.processors, *self.readers] * any(map(is_behind, self.readers)))
+        self.end_clients([*self.processors, *self.readers])
+        return {PROCESSORS: ("plain", [count for _ in partitions])} | {
+            reader.name: (reader.topic, list(reader.committed.values())) for reader in self.readers
+        }
+
+    def check_node(self, n, places, groups):
+        for topic, partition in places:
+            count = self.writers.get(topic, self.writers["plain"]).sent
+            offsets = check_replica(self.fleet, n, topic, partition, count, self.may_commit)
+            for reader in self.readers:
+                is_same = reader.topic != topic or list(offsets.values()) == reader.offsets[partition]
+                assert is_same, f"{topic}:{partition} on node {n} has other offsets than {reader.name} got"
+            self.faults.counts["replicas read"] += 1
+        for group, (topic, least) in groups.items():
+            found = self.fleet.committed(group, topic, partitions_of(topic))
+            # A reader's last commit may have succeeded without its knowledge.
+            is_right = found == least if group == PROCESSORS else all(a >= b for a, b in zip(found, least))
+            assert is_right, f"with node {n} as leader, {group} has the offsets {found} and had committed {least}"
+        for processor in self.processors:
+            self.fleet.transactional(processor.name)
+
+    def check(self):
+        tell("the load ends")
+        groups = self.drain()
+        self.await_whole()
+        partitions = self.fleet.partitions(*TOPICS, *internal_partitions(self.fleet))
+        for n in self.fleet.nodes:
+            mine = {name: each for name, each in partitions.items() if n in each["replicas"]}
+            places = [(each["topic"], each["partition"]) for each in mine.values() if each["topic"] in TOPICS]
+            if mine:
+                tell(f"node {n} leads and is read")
+                self.fleet.as_leader(n, list(mine), lambda n=n, places=places: self.check_node(n, places, groups))
+        self.fleet.verify()
+
+    def figures(self):
+        counts = sum((client.counts for client in self.clients), collections.Counter()) + self.faults.counts
+        told = ", ".join(f"{count} {what}" for what, count in counts.items())
+        return f"{told}; in a whole cluster, clients got on after {self.longest_wait_s:.1f} s at most"
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("binary", type=os.path.abspath)
+    parser.add_argument("--seconds", type=float, default=20, help="how long new faults begin")
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--faults", type=lambda names: names.split(","), default=[], help="only these kinds")
+    parser.add_argument("--patience", type=float, default=Fleet.patience_s, help="seconds after which a wait fails")
+    parser.add_argument("--folder", help="where the data goes; by default beside the binary")
+    parser.add_argument("--keep", action="store_true", help="keep the data and logs if it fails")
+    options = parser.parse_args()
+    Fleet.patience_s = options.patience
+    random.seed(options.seed)
+    try:
+        network = Network(4)
+    except (SystemExit, OSError) as why:
+        network = None
+        print(f"left out: cutting links needs network namespaces, and root to make them ({why})")
+    # Beside the binary: a temporary folder in memory may not take direct I/O.
+    home = pathlib.Path(tempfile.mkdtemp(prefix="mayhem-", dir=options.folder or os.path.dirname(options.binary)))
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    fleet, status = Fleet(options.binary, home / "cluster", 4, SETTINGS, network), 0
+    mayhem = Mayhem(fleet, options.seed)
+    try:
+        mayhem.begin()
+        mayhem.inflict(options.seconds, options.faults)
+        mayhem.check()
+        print(f"ok      mayhem, seed {options.seed}: {mayhem.figures()}")
+    except (Exception, KeyboardInterrupt) as why:  # noqa: BLE001 - the nodes must end in any case
+        status = 1
+        for n in fleet.nodes:
+            print(f"node {n}", *fleet.last_lines(n, 15), sep="\n  ", file=sys.stderr)
+        if not options.keep and (fleet.home / "clients.txt").exists():
+            print((fleet.home / "clients.txt").read_text(), file=sys.stderr)
+        traceback.print_exc()
+        print(f"FAILED  mayhem, seed {options.seed}: {why}{f' (kept {fleet.home})' * options.keep}\n        after {mayhem.figures()}")
+    fleet.close()
+    if network:
+        network.close()
+    if not (status and options.keep):
+        shutil.rmtree(home)
+    sys.stdout.flush()
+    # Client threads that are still busy after a failure must not keep the process.
+    os._exit(status)
+
+
+if __name__ == "__main__":
+    main()

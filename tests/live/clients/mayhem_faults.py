@@ -1,0 +1,189 @@
+"""The faults of `mayhem.py`. Each begins in a whole cluster, and undoes what does not heal by itself."""
+
+import collections
+import contextlib
+import time
+
+import spoil
+from mayhem_clients import RETENTION_S, TOPICS, partitions_of
+
+
+class Faults:
+    def __init__(self, fleet, chance):
+        self.fleet, self.random, self.counts = fleet, chance, collections.Counter()
+        self.has_copy, self.is_damaged = set(), False
+
+    def kinds(self):
+        kinds = [self.kill, self.kill_all, self.stop, self.pause, self.absence, self.moves, self.moves_during_absence]
+        kinds += [self.damage_running, self.damage_killed, self.damage_stopped, self.damage_after_kill_of_all]
+        if self.fleet.network:
+            kinds += [self.cut_off, self.cut_link]
+        return {kind.__name__: kind for kind in kinds}
+
+    def linger(self, most_s):
+        """How long a fault lasts is a part of it: nothing has to happen meanwhile."""
+        time.sleep(self.random.uniform(0, most_s))
+
+    def start_in_any_order(self, nodes):
+        for n in self.random.sample(nodes, len(nodes)):
+            self.fleet.start(n)
+            self.linger(self.random.choice([0, 2]))
+
+    def copy(self, n):
+        return self.fleet.home / f"older-{n}"
+
+    def take_copy(self, n):
+        spoil.copy_logs(self.fleet.data(n), self.copy(n))
+        self.has_copy.add(n)
+
+    # Processes and links
+
+    def kill(self, n):
+        self.fleet.kill(n)
+        self.linger(3)
+        self.fleet.start(n)
+
+    def kill_everyone(self):
+        """Sometimes one node dies first, so that the ISRs differ from the replicas."""
+        if self.random.random() < 0.5:
+            self.fleet.kill(self.random.choice(self.fleet.running()))
+            self.linger(3)
+        self.fleet.kill(*self.fleet.running())
+
+    def kill_all(self, _):
+        self.kill_everyone()
+        self.start_in_any_order(list(self.fleet.nodes))
+
+    def stop(self, n):
+        self.fleet.stop(n)
+        self.take_copy(n)
+        self.fleet.start(n)
+
+    def pause(self, n):
+        self.fleet.pause(n)
+        self.take_copy(n)
+        self.linger(5)
+        self.fleet.resume(n)
+
+    def cut_off(self, n):
+        self.fleet.network.cut_off(self.fleet.nodes[n].host, True)
+        self.linger(8)
+        self.fleet.network.cut_off(self.fleet.nodes[n].host, False)
+
+    def cut_link(self, n):
+        hosts = [self.fleet.nodes[each].host for each in (n, self.random.choice(sorted(set(self.fleet.nodes) - {n})))]
+        self.fleet.network.cut_link(*hosts, True)
+        self.linger(12)
+        self.fleet.network.cut_link(*hosts, False)
+
+    # Replicas that miss a part of their log
+
+    def outlast_retention(self):
+        """Waits until records are deleted that were written after tombstones of now could expire."""
+        time.sleep(RETENTION_S)
+        end = self.fleet.offset("brief")
+        self.fleet.until("retention", lambda: self.fleet.offset("brief", which="start") > end)
+
+    def absence(self, n):
+        self.random.choice([self.fleet.kill, self.fleet.stop])(n)
+        self.outlast_retention()
+        self.fleet.start(n)
+
+    def some_partitions(self, count):
+        """Of the internal topics, those few partitions that have records are worth it."""
+        names = [f"{topic}:{partition}" for topic in TOPICS for partition in partitions_of(topic)]
+        names += internal_partitions(self.fleet)
+        return self.fleet.partitions(*self.random.sample(names, count))
+
+    def moves(self, n):
+        """Throttled moves, which DeleteRecords may overtake, and during which a node may die."""
+        rate = self.random.choice(["1MiB", "none"])
+        self.fleet.command("config", "set", f"cluster.replication.catch_up_bytes_per_second={rate}")
+        for each in self.some_partitions(6).values():
+            self.fleet.reassign(each["topic"], each["partition"], self.random.sample(sorted(self.fleet.nodes), 3))
+        topic = self.random.choice(["bulk", "seldom", "brief", "brief-copy"])
+        self.fleet.delete_before(topic, self.fleet.offset(topic, which="stable"))
+        if self.random.random() < 0.5:
+            self.kill(n)
+
+    def moves_during_absence(self, n):
+        """Partitions leave a dead node, and are given to it again before it is back with their old logs."""
+        moved = [each for each in self.some_partitions(8).values() if n in each["replicas"]]
+        self.fleet.kill(n)
+        for each in moved:
+            self.fleet.reassign(each["topic"], each["partition"], self.fleet.running())
+        self.fleet.until("the moves", lambda: not is_moving(self.fleet))
+        self.outlast_retention()
+        for each in moved:
+            self.fleet.reassign(each["topic"], each["partition"], each["replicas"])
+        self.fleet.start(n)
+
+    # Damage, always to one node
+
+    def position_in(self, path):
+        # Most of a journal file may be zeros that nothing was written to.
+        return self.random.randrange(max(1, len(spoil.content(path).rstrip(b"\0"))))
+
+    def damage(self, n):
+        data, self.is_damaged = self.fleet.data(n), True
+        if n in self.has_copy and self.random.random() < 0.15:
+            for path in [*spoil.find(data, "journal-folder"), *spoil.find(data, "partition-folder")]:
+                self.spoil(n, "all logs", path, "older" if spoil.older(path, data, self.copy(n)) else "removed")
+            self.counts["all logs of a node older"] += 1
+            return
+        for _ in range(self.random.choice([1, 1, 3, 8])):
+            kind, way = self.random.choice(list(spoil.KINDS)), self.random.choice([*spoil.WAYS, "zeroed"])
+            if paths := spoil.find(data, kind):
+                self.spoil(n, kind, self.random.choice(paths), way)
+                self.counts["files or folders damaged"] += 1
+
+    def spoil(self, n, kind, path, way):
+        data = self.fleet.data(n)
+        old = spoil.older(path, data, self.copy(n)) if way == "older" else None
+        way = "flipped" if way == "older" and not old else way
+        self.fleet.note(n, f"{kind} {way}: {path.relative_to(data)}")
+
+        def position_in(file):
+            position = self.position_in(file)
+            self.fleet.note(n, f"  {file.name} at byte {position}")
+            return position
+
+        # What the kernel was asked to remove before a pause may still vanish.
+        with contextlib.suppress(FileNotFoundError):
+            spoil.spoil(path, way, position_in, old)
+
+    def damage_running(self, n):
+        self.fleet.pause(n)
+        self.damage(n)
+        self.fleet.resume(n)
+        self.linger(3)
+
+    def damage_killed(self, n):
+        self.fleet.kill(n)
+        self.damage(n)
+        self.fleet.start(n)
+        if self.random.random() < 0.3:
+            # Perhaps in the middle of the repair.
+            self.linger(2)
+            self.random.choice([self.kill, self.kill_all])(n)
+
+    def damage_stopped(self, n):
+        self.fleet.stop(n)
+        self.damage(n)
+        self.fleet.start(n)
+
+    def damage_after_kill_of_all(self, n):
+        self.kill_everyone()
+        self.damage(n)
+        self.start_in_any_order(list(self.fleet.nodes))
+
+
+def internal_partitions(fleet):
+    names = []
+    for topic in fleet.describe("__consumer_offsets", "__transaction_state"):
+        names += [f"{topic['name']}:{each['partition']}" for each in topic["partitions"] if each["end_offset"]]
+    return names
+
+
+def is_moving(fleet):
+    return any(each["adding"] or each["removing"] for each in fleet.partitions().values())
