@@ -375,6 +375,8 @@ class Fleet:
         settings = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "auto.offset.reset": "earliest"}
         records, errors, end = [], set(), time.monotonic() + self.patience_s
         with contextlib.closing(self.consumer("no-members", settings)) as consumer:
+            # A consumer that does not know the leader yet rests for half a second.
+            self.until(f"the metadata of {topic}", lambda: consumer.list_topics(topic, timeout=5))
             consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING)])
             while time.monotonic() < end:
                 if (message := consumer.poll(0.2)) is None:

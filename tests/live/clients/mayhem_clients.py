@@ -67,7 +67,10 @@ class Client(logging.Handler):
         self.say(record.getMessage())
 
     def say(self, what):
-        self.lines.append(f"{time.strftime('%T', time.gmtime())} {what}")
+        line = f"{time.strftime('%T', time.gmtime())} {what}"
+        # A thread of librdkafka that spins would push out what led to it.
+        if not self.lines or self.lines[-1] != line:
+            self.lines.append(line)
 
     def logged(self, debug):
         return {"client.id": self.name, "logger": self.logger, "debug": debug, "log_level": 7}
@@ -150,7 +153,10 @@ class Processor(Client):
 
     def begin(self):
         """The new producer ends what the last one left open, and the new member goes on at the group's offsets."""
-        self.producer = self.fleet.producer(self.logged("eos,broker") | {"transactional.id": self.name, "transaction.timeout.ms": 30_000})
+        # When all nodes are down, librdkafka 2.16 by default drops the brokers that it knows, but keeps the group's
+        # coordinator in a cache. `send_offsets_to_transaction` then waits for that one, beyond its timeout.
+        settings = {"transactional.id": self.name, "transaction.timeout.ms": 30_000, "metadata.recovery.strategy": "none"}
+        self.producer = self.fleet.producer(self.logged("eos,broker") | settings)
         self.retried(self.producer.init_transactions)
         self.end()
         settings = {"auto.offset.reset": "earliest", "session.timeout.ms": 10_000, "heartbeat.interval.ms": 1000}
