@@ -27,9 +27,10 @@ import traceback
 import absence_cases as absence
 import damage_cases as files
 import damage_matrix
-from fleet import SMALL, Fleet
+from fleet import ADOPTING, SMALL, Fleet
+from spoil import KINDS
 
-SCRUBBED = {"settings": SMALL | {"storage.scrub_interval_ms": 2000}}
+SCRUBBED = {"storage.scrub_interval_ms": 2000}
 LARGE = {"settings": {"storage.journal_file_bytes": "64MiB"}}
 FLEETS, NUMBERS = [], itertools.count()
 
@@ -46,11 +47,11 @@ DEFAULT = [
     ({}, named(absence.producer_outlives_its_records, absence.tombstone_waits_for_absent_replica, absence.repeated_delete_records_waits)),
     ({}, named(files.journals_of_all_flipped, files.segments_of_all_flipped, files.only_replica_flipped)),
     ({}, named(files.first_segment_gone, files.first_compacted_segment_gone)),
-    (SCRUBBED, named(files.scrubber_finds_what_nobody_reads)),
+    ({"settings": SMALL | SCRUBBED}, named(files.scrubber_finds_what_nobody_reads)),
     ({"count": 1}, named(files.standalone_flipped)),
 ]
 BY_NAME = [
-    *((SCRUBBED, cases) for cases in damage_matrix.cells()),
+    *(({"settings": (ADOPTING if "adopted" in kind else SMALL) | SCRUBBED}, damage_matrix.cells(kind)) for kind in KINDS),
     (LARGE, {"large/adopted": damage_matrix.large}),
     (LARGE | {"launcher": ["env", "HIGHWATER_REFUSE=hard-links"]}, {"large/one-segment": damage_matrix.large}),
 ]
@@ -66,6 +67,9 @@ def run(options, arguments, cases):
                 fleet = Fleet(options.binary, options.home / str(next(NUMBERS)), **arguments)
                 FLEETS.append(fleet)
                 fleet.settle()
+                # Any consumer would create it with 50 partitions, each of which is elected anew at every restart.
+                fleet.create("__consumer_offsets", [list(fleet.nodes)], {"cleanup.policy": "compact"})
+                fleet.topics.clear()
             for n in fleet.nodes:
                 fleet.note(n, name)
             figures = case(fleet)

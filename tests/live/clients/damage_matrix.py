@@ -10,6 +10,12 @@ from fleet import COMPACTED
 from ledger import VALUE, Ledger, await_whole_files, check_healed, push_out
 
 VICTIM = 1
+# `fill` writes 300 kB. Usually that leaves a segment open, whose older copy is shorter. An index needs a closed one.
+CONFIGS = {
+    "adopted-segment": {},
+    "compacted-segment": COMPACTED | {"segment.bytes": 100_000},
+    "index": {"segment.bytes": 200_000},
+}
 
 
 def fill(fleet, kind, ledger):
@@ -55,8 +61,7 @@ def middle(ledger, path):
 
 
 def cell(kind, way, is_running, fleet):
-    config = {"adopted-segment": {}, "compacted-segment": COMPACTED | {"segment.bytes": 100_000}}
-    config = config.get(kind, {"segment.bytes": 500_000})
+    config = CONFIGS.get(kind, {"segment.bytes": 500_000})
     ledger = Ledger(fleet, "matrix", config=config, size=20_000 if kind == "adopted-segment" else 2000)
     data, copy = fleet.data(VICTIM), fleet.home / "older"
     fill(fleet, kind, ledger)
@@ -90,16 +95,11 @@ def cell(kind, way, is_running, fleet):
     fleet.as_leader(VICTIM, [ledger.name], lambda: ledger.check("the restarted node"))
 
 
-def cells():
-    """By name, a list for each kind of file."""
-    moments = {"running": True, "killed": False}
-    return [
-        {
-            f"matrix/{kind}/{way}/{moment}": functools.partial(cell, kind, way, moments[moment])
-            for way, moment in itertools.product(spoil.WAYS, moments)
-        }
-        for kind in spoil.KINDS
-    ]
+def cells(kind):
+    return {
+        f"matrix/{kind}/{way}/{moment}": functools.partial(cell, kind, way, moment == "running")
+        for way, moment in itertools.product(spoil.WAYS, ("running", "killed"))
+    }
 
 
 def written_bytes(fleet, n):

@@ -33,8 +33,17 @@ SMALL = {
     "storage.tail_bytes": "1MiB",
     "cluster.topic_defaults.batch_bytes_max": "256KiB",
 }
-# Beyond this wait an election may lose records, so no machine may be slow enough to reach it.
-ELECTION_WAIT = {"cluster.replication.election_wait_ms": 600_000}
+# A shard adopts journal files as segments only if its memory holds more than two of them.
+ADOPTING = SMALL | {"storage.tail_bytes": "3MiB"}
+PATIENT = {
+    # Beyond this wait an election may lose records, so no machine may be slow enough to reach it.
+    "cluster.replication.election_wait_ms": 600_000,
+    # With the defaults, nodes that share few cores with a compiler take each other for dead all the time.
+    "cluster.raft.heartbeat_interval_ms": 200,
+    "cluster.raft.election_timeout_ms": 800,
+    "cluster.swim.ping_interval_ms": 250,
+    "cluster.swim.ping_timeout_ms": 150,
+}
 COMPACTED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 0.01}
 
 Record = collections.namedtuple("Record", "offset key value headers")
@@ -58,7 +67,7 @@ class Fleet:
         peers = [f"{host}:{port}" for host, port in zip(hosts, free_ports(count))] if count > 1 else []
         # An older binary, on which the tests are seen to fail, is not given keys that it would refuse.
         known = subprocess.run([binary, "config", "show-default"], capture_output=True, text=True, check=True).stdout
-        settings = {key: value for key, value in (ELECTION_WAIT | settings).items() if key.split(".")[-1] in known}
+        settings = {key: value for key, value in (PATIENT | settings).items() if key.split(".")[-1] in known}
         for n, host in enumerate(hosts, 1):
             own = settings | {"cores.shard_count": 2 + n % 2}
             if peers:

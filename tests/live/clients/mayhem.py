@@ -24,7 +24,7 @@ import tempfile
 import time
 import traceback
 
-from fleet import SMALL, Fleet
+from fleet import ADOPTING, Fleet
 from mayhem_checks import check_replica, describe_standstill
 from mayhem_clients import (
     BRIEF,
@@ -39,7 +39,7 @@ from mayhem_clients import (
 from mayhem_faults import Faults, internal_partitions, is_moving
 from network import Network
 
-SETTINGS = SMALL | {"storage.scrub_interval_ms": 30_000, "cluster.groups.consumer_session_timeout_ms": 10_000}
+SETTINGS = ADOPTING | {"storage.scrub_interval_ms": 30_000, "cluster.groups.consumer_session_timeout_ms": 10_000}
 # Records at once, and the rest after them in seconds. All records of `seldom` expire between two bursts. Those of `bulk`
 # fill journal files, which are then adopted.
 LOADS = {"plain": (2, 0.2), "table": (2, 0.2), "brief": (2, 0.2), "seldom": (3, 6), "bulk": (100, 15)}
