@@ -301,11 +301,8 @@ class Fleet:
 
         self.until(f"the deletion of {topic}:{partition} before {offset}", ask)
 
-    def describe(self, *topics):
-        return json.loads(self.command("topic", "describe", *topics, "--json"))
-
     def folder(self, n, topic, partition=0):
-        (described,) = self.describe(topic)
+        (described,) = json.loads(self.command("topic", "describe", topic, "--json"))
         return self.data(n) / "partitions" / f"{described['topic_id']}-{partition}"
 
     def offset(self, topic, partition=0, which="end"):

@@ -24,10 +24,11 @@ import tempfile
 import time
 import traceback
 
-from fleet import ADOPTING, Fleet
+from fleet import ADOPTING, COMPACTED, Fleet
 from mayhem_checks import check_replica, describe_standstill
 from mayhem_clients import (
     BRIEF,
+    INTERNAL,
     PROCESSORS,
     TABLE,
     TOPICS,
@@ -36,13 +37,13 @@ from mayhem_clients import (
     Writer,
     partitions_of,
 )
-from mayhem_faults import Faults, internal_partitions, is_moving
+from mayhem_faults import Faults, is_moving
 from network import Network
 
 SETTINGS = ADOPTING | {"storage.scrub_interval_ms": 30_000, "cluster.groups.consumer_session_timeout_ms": 10_000}
 # Records at once, and the rest after them in seconds. All records of `seldom` expire between two bursts. Those of `bulk`
 # fill journal files, which are then adopted.
-LOADS = {"plain": (2, 0.2), "table": (2, 0.2), "brief": (2, 0.2), "seldom": (3, 6), "bulk": (100, 15)}
+LOADS = {"plain": (5, 0.5), "table": (5, 0.5), "brief": (5, 0.5), "seldom": (3, 6), "bulk": (100, 25)}
 # Not to hold up each round, these need not get on in every one.
 SLOW = ("writer-seldom", "writer-bulk")
 
@@ -65,6 +66,9 @@ class Mayhem:
 
     def begin(self):
         self.fleet.settle()
+        for topic in INTERNAL:
+            # Fewer partitions than the usual 50 make restarts cheap, and short segments are compacted.
+            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in range(3)], COMPACTED | {"segment.bytes": 50_000})
         for topic, config in TOPICS.items():
             self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config)
         for client in self.clients:
@@ -162,7 +166,7 @@ class Mayhem:
         tell("the load ends")
         groups = self.drain()
         self.await_whole()
-        partitions = self.fleet.partitions(*TOPICS, *internal_partitions(self.fleet))
+        partitions = self.fleet.partitions()
         for n in self.fleet.nodes:
             mine = {name: each for name, each in partitions.items() if n in each["replicas"]}
             places = [(each["topic"], each["partition"]) for each in mine.values() if each["topic"] in TOPICS]

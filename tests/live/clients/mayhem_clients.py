@@ -30,6 +30,7 @@ TOPICS = {
     "brief-copy": BRIEF,
 }
 COPIES = [topic for topic in TOPICS if topic.endswith("-copy")]
+INTERNAL = ("__consumer_offsets", "__transaction_state")
 PROCESSORS = "processors"
 
 
@@ -151,13 +152,17 @@ class Processor(Client):
             finally:
                 self.producer.poll(0)
 
-    def begin(self):
-        """The new producer ends what the last one left open, and the new member goes on at the group's offsets."""
+    def replace_producer(self):
+        """The new one ends what the last one left open."""
         # When all nodes are down, librdkafka 2.16 by default drops the brokers that it knows, but keeps the group's
         # coordinator in a cache. `send_offsets_to_transaction` then waits for that one, beyond its timeout.
         settings = {"transactional.id": self.name, "transaction.timeout.ms": 30_000, "metadata.recovery.strategy": "none"}
         self.producer = self.fleet.producer(self.logged("eos,broker") | settings)
         self.retried(self.producer.init_transactions)
+
+    def begin(self):
+        """A new member goes on at the group's offsets."""
+        self.replace_producer()
         self.end()
         settings = {"auto.offset.reset": "earliest", "session.timeout.ms": 10_000, "heartbeat.interval.ms": 1000}
         self.consumer = self.fleet.consumer(PROCESSORS, self.logged("cgrp") | settings)
@@ -169,7 +174,7 @@ class Processor(Client):
         self.say(f"rebalance of {partitions}")
 
     def step(self):
-        self.over.wait(0.2)
+        self.over.wait(0.4)
         # Each step polls, or a batch that cannot be committed would keep a rebalance from being seen.
         while (message := self.consumer.poll(0)) is not None:
             if message.error():
@@ -188,6 +193,8 @@ class Processor(Client):
                 if not failed.args[0].txn_requires_abort():
                     raise
                 self.retried(self.producer.abort_transaction)
+                # Records may have been dropped; see `transact`.
+                self.replace_producer()
         except (KafkaException, SystemError) as failed:
             error = (failed.__cause__ if isinstance(failed, SystemError) else failed).args[0]
             self.say(f"begins anew after {error}")
@@ -215,7 +222,10 @@ class Processor(Client):
             self.batch = []
             self.progress += 1
         else:
-            producer.flush(10)
+            # An abort drops records that wait for a retry, and librdkafka uses their sequence numbers again in the same
+            # epoch. A leader may have stored them, though, before it answered that it leads no more.
+            while producer.flush(1):
+                pass
             self.retried(producer.abort_transaction) if ending == "aborted" else self.begin()
         self.counts[f"transactions {ending}"] += 1
 
@@ -257,7 +267,7 @@ class Reader(Client):
         self.next[partition] = number + 1
 
     def step(self):
-        self.over.wait(0.3)
+        self.over.wait(0.5)
         ends = {}
         while (message := self.consumer.poll(0)) is not None:
             if error := message.error():
@@ -271,7 +281,7 @@ class Reader(Client):
                 done = self.consumer.commit(offsets=[TopicPartition(self.topic, *end) for end in ends.items()], asynchronous=False)
                 self.committed |= {each.partition: each.offset for each in done if not each.error}
                 self.progress += 1
-        if self.random.random() < 0.01:
+        if self.random.random() < 0.02:
             self.end()
             self.begin()
 

@@ -5,7 +5,7 @@ import contextlib
 import time
 
 import spoil
-from mayhem_clients import RETENTION_S, TOPICS, partitions_of
+from mayhem_clients import RETENTION_S
 
 
 class Faults:
@@ -90,10 +90,7 @@ class Faults:
         self.fleet.start(n)
 
     def some_partitions(self, count):
-        """Of the internal topics, those few partitions that have records are worth it."""
-        names = [f"{topic}:{partition}" for topic in TOPICS for partition in partitions_of(topic)]
-        names += internal_partitions(self.fleet)
-        return self.fleet.partitions(*self.random.sample(names, count))
+        return dict(self.random.sample(sorted(self.fleet.partitions().items()), count))
 
     def moves(self, n):
         """Throttled moves, which DeleteRecords may overtake, and during which a node may die."""
@@ -176,13 +173,6 @@ class Faults:
         self.kill_everyone()
         self.damage(n)
         self.start_in_any_order(list(self.fleet.nodes))
-
-
-def internal_partitions(fleet):
-    names = []
-    for topic in fleet.describe("__consumer_offsets", "__transaction_state"):
-        names += [f"{topic['name']}:{each['partition']}" for each in topic["partitions"] if each["end_offset"]]
-    return names
 
 
 def is_moving(fleet):
