@@ -15,13 +15,14 @@
 //! | `raft/log.redb` | 2 | 4281d30 |
 //! | write-ahead files (`*-ahead`), `raft/log.journal`, `gossip-keys` | 1 | 4281d30 |
 //! | `raft/log.mark`, which may be missing | 1 | 3b82dd9 |
-//! | `owner` and `restored`, which may be missing | 1 | the first after f28f236 |
+//! | `owner` and `restored`, which may be missing | 1 | 27e0fc0, ac2ceb5 |
 //! | snapshots of an embedding application's state (`residents/*`) | 1 | 17d335f |
 //! | directory of an application's own Raft state machine (`raft::Store`) | 1 | 17d335f |
 //! | metadata log entries | 2 | 4281d30 |
 //! | log entries with `LoseDisk` or `ChangeGroups`, once all nodes support them | 2 | e062b81, a8888ef |
 //! | log entries for the key-value store, from feature level 4 on | 2 | 9c36dd8 |
 //! | log entries for the features of level 5 | 2 | b4a94f8 to 102a49e |
+//! | log entries with `HandOver`, from feature level 6 on | 2 | 202bc83 |
 //! | metadata snapshot | 3 | 4281d30 |
 //! | snapshot with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
 //! | snapshot with the key-value store, from feature level 4 on | 5 | 9c36dd8 |

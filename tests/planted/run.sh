@@ -6,7 +6,7 @@
 # each bug alone, with the bug's name in the environment variable PLANTED.
 #
 # The first line of a patch names the world that has to find the bug (`world: NAME.`). The default is the log. The log and
-# the Raft group get 1,000 seeds to find a bug, transactions get 500, and every other world gets 2,000.
+# the Raft group get 1,000 seeds to find a bug, transactions and forgetting get 500, and every other world gets 2,000.
 #
 # A patch that no longer applies or builds is a failure, too. Each patch must apply alone, and also after the patches that
 # precede it in the alphabet.
@@ -36,6 +36,8 @@ simulate() {
         log | raft) count=1000 ;;
         groups) node=cluster first=4294967296 ;;
         transactions) node=cluster first=8589934592 count=500 ;;
+        damage) node=cluster first=17179869184 ;;
+        forgetting) node=cluster first=34359738368 count=500 ;;
     esac
     [ $# -gt 1 ] || count=100
     said=$(env ${2:+"PLANTED=$2"} "$built/release/highwater-sim" --node "$node" --seeds "$first..$((first + count))" 2>&1)

@@ -15,7 +15,7 @@
 //! | checkpoint | 2 | 4281d30 |
 //! | checkpoint that names an adopted segment | 3 | 100c05a |
 //! | checkpoint of a shard with transactions | 4 | 756eed4 |
-//! | checkpoint that names damage | 5 | the first after f28f236 |
+//! | checkpoint that names damage | 5 | 202bc83 |
 //! | segment | 1 | 4281d30 |
 //! | adopted segment and its layout | 1 | 100c05a |
 
