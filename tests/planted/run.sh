@@ -8,6 +8,8 @@
 # The first line of a patch names the world that has to find the bug (`world: NAME.`). The default is the log. The log and
 # the Raft group get 1,000 seeds to find a bug, transactions and forgetting get 500, and every other world gets 2,000.
 #
+# The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them.
+#
 # A patch that no longer applies or builds is a failure, too. Each patch must apply alone, and also after the patches that
 # precede it in the alphabet.
 #
@@ -31,6 +33,10 @@ export CARGO_TARGET_DIR="$built"
 
 # Runs the world $1 with the bug $2, or briefly without a bug if there is no $2. The simulator's output goes to `$said`.
 simulate() {
+    if [ "$1" = rules ]; then
+        said=$(cd "$source" && env ${2:+"PLANTED=$2"} cargo test --quiet -p highwater-shards --lib shard::tests:: 2>&1)
+        return
+    fi
     node=$1 first=0 count=2000
     case $1 in
         log | raft) count=1000 ;;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use highwater_shards::mail::Durability;
-use highwater_sim::cluster::config::{self, GROUPS_FROM, TRANSACTIONS_FROM};
+use highwater_sim::cluster::config::{self, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, TRANSACTIONS_FROM};
 use highwater_sim::cluster::{self, ClusterBuilder};
 use highwater_sim::config::{Config, Features, Topic};
 use highwater_sim::disk::Crash;
@@ -82,12 +82,27 @@ fn a_node_that_is_paused_while_it_stops_flushes_when_it_runs_again() {
 }
 
 #[test]
+fn the_seeds_that_found_bugs_in_repairs_pass() {
+    for (seed, bug) in [
+        (DAMAGE_FROM + 65, "followers that waited at a hole were not asked for another one"),
+        (DAMAGE_FROM + 161, "the batches behind a damaged frame could not be read"),
+        (DAMAGE_FROM + 192, "truncated batches came back from a damaged segment"),
+        (FORGETTING_FROM + 16, "a follower entered the ISR with deleted records"),
+        (FORGETTING_FROM + 24, "a log without records lost its start in a crash"),
+    ] {
+        assert_eq!(cluster::run(seed, false).violation, None, "{bug}");
+    }
+}
+
+#[test]
 fn clusters_keep_every_invariant_and_every_path_is_reached() {
     let mut counts = Counts::default();
     let without_groups = 0..share_of(60);
     let with_groups = GROUPS_FROM..GROUPS_FROM + share_of(20);
     let with_transactions = TRANSACTIONS_FROM..TRANSACTIONS_FROM + share_of(12);
-    for seed in without_groups.chain(with_groups).chain(with_transactions) {
+    let with_damage = DAMAGE_FROM..DAMAGE_FROM + share_of(40);
+    let with_deletions = FORGETTING_FROM..FORGETTING_FROM + share_of(6);
+    for seed in [without_groups, with_groups, with_transactions, with_damage, with_deletions].into_iter().flatten() {
         let outcome = cluster::run(seed, false);
         assert_eq!(outcome.violation, None, "seed {seed}");
         counts.add(&outcome.counts);
