@@ -28,14 +28,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, ShardId};
-use highwater_shards::mail::{Answer, Op, ReadError, ReadOut};
+use highwater_shards::mail::{Answer, Op, PartitionError, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::Aborted;
 
 use self::sessions::Terms;
 use super::api::{ApiKey, begin_response};
 use super::errors::ErrorCode;
-use super::messages::fetch::ForgottenTopic;
+use super::messages::fetch::{DAMAGED_TAG, DamagedRange, ForgottenTopic};
 use super::request::{Header, Kafka, Step};
 use super::route::{Brokers, TopicKey, check_epoch, followers_in, read_topic, route_read, topic_size_min};
 use super::security::Operation;
@@ -93,6 +93,7 @@ struct Partition {
     /// response.
     is_known: bool,
     error: ErrorCode,
+    damaged: Option<Box<DamagedRange>>,
     /// The follower that the client should read from instead.
     preferred: Option<NodeId>,
     high_watermark: i64,
@@ -280,6 +281,9 @@ impl Fetch {
             }
             Err(ReadError { error, ends }) => {
                 partition.error = error.into();
+                if let PartitionError::Damaged { from, to } = error {
+                    partition.damaged = Some(Box::new(DamagedRange(Some((from, to)))));
+                }
                 if let Some(ends) = ends.filter(|_| {
                     matches!(partition.error, ErrorCode::OffsetOutOfRange | ErrorCode::OffsetNotAvailable)
                 }) {
@@ -449,7 +453,13 @@ impl Fetch {
                 }
                 w.long_len(Some(partition.held), v);
                 answer.records(std::mem::take(&mut partition.records), partition.held);
-                answer.w.no_tags(v);
+                match partition.damaged.take().filter(|_| v.flexible) {
+                    Some(range) => {
+                        answer.w.varint(1);
+                        answer.w.tag(DAMAGED_TAG, |w| DamagedRange::encode(&range, w, v));
+                    }
+                    None => answer.w.no_tags(v),
+                }
             }
             answer.w.no_tags(v);
         }

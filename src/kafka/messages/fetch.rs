@@ -4,11 +4,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use highwater_shards::ids::TopicId;
+use highwater_shards::ids::{Offset, TopicId};
+use highwater_shards::mail::PartitionError;
 
 use super::produce::{LeaderIdAndEpoch, NodeEndpoint};
 use super::*;
-use crate::wire::Uuid;
+use crate::wire::{DecodeError, Reader, Uuid, Version, Wire, Writer};
 
 messages! {
     struct FetchRequest {
@@ -77,6 +78,8 @@ messages! {
         diverging_epoch: EpochEndOffset [12..], tag 0;
         current_leader: LeaderIdAndEpoch [12..], tag 1;
         snapshot_id: SnapshotId [12..], tag 2;
+        /// Highwater's own field, which other clients skip: the offsets that CORRUPT_MESSAGE is about.
+        damaged: DamagedRange [12..], tag 10_000;
         aborted_transactions: Option<Vec<AbortedTransaction>> = Some(Vec::new());
         preferred_read_replica: i32 [11..] = -1;
         records: Option<Bytes>;
@@ -95,6 +98,37 @@ messages! {
     struct AbortedTransaction {
         producer_id: i64;
         first_offset: i64;
+    }
+}
+
+/// The tag of [`PartitionData::damaged`], far from those that Kafka assigns.
+pub(crate) const DAMAGED_TAG: u32 = 10_000;
+
+/// A [`PartitionError::Damaged`] on the wire: its first offset and its end, which is -1 if the end of the log is lost.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DamagedRange(pub(crate) Option<(Offset, Option<Offset>)>);
+
+impl DamagedRange {
+    /// Returns the error that this range stands for, if it names one.
+    pub fn error(&self) -> Option<PartitionError> {
+        self.0.map(|(from, to)| PartitionError::Damaged { from, to })
+    }
+}
+
+impl Wire for DamagedRange {
+    fn size_min(_: Version) -> usize {
+        16
+    }
+
+    fn decode(r: &mut Reader<'_>, _: Version) -> Result<Self, DecodeError> {
+        let (from, to) = (Offset::from_wire(r.i64()?), Offset::from_wire(r.i64()?));
+        Ok(Self(from.map(|from| (from, to))))
+    }
+
+    fn encode(&self, w: &mut Writer, _: Version) {
+        w.i64(self.0.map_or(-1, |(from, _)| from.wire()));
+        w.i64(self.0.and_then(|(_, to)| to).map_or(-1, Offset::wire));
     }
 }
 

@@ -119,6 +119,13 @@ impl<T: Arbitrary + Nullable> Arbitrary for Option<T> {
     }
 }
 
+/// Kafka has no such field, so the comparison leaves it out.
+impl Arbitrary for fetch::DamagedRange {
+    fn arbitrary(_: &mut Random, _: Version) -> Self {
+        Self::default()
+    }
+}
+
 /// Fields that appear in the `Debug` output of `kafka-protocol`'s types, but not in ours: unknown tagged fields, and
 /// fields of versions that are not advertised.
 const NOT_OURS: [&str; 6] = [
@@ -137,6 +144,7 @@ fn fields(value: &impl Debug) -> String {
         .replace("Requested", "")
         .replace("ListedTransaction", "Transaction")
         .replace("Altered", "")
+        .replace(", damaged: DamagedRange(None)", "")
         .replace("_match", "match");
     // These fields of AddPartitionsToTxn are for brokers.
     let text =

@@ -167,6 +167,21 @@ fn a_partition_that_leaves_this_shard_ends_the_wait_with_an_error() {
 }
 
 #[test]
+fn lost_records_are_named_in_the_versions_with_tagged_fields() {
+    for version in versions(ApiKey::Fetch) {
+        for to in [Some(Offset(20)), None] {
+            let (mut client, error) = (Client::new(), PartitionError::Damaged { from: Offset(10), to });
+            client.request(version, 1, &request(version, &[(0, 12)]));
+            let op = client.op();
+            client.answer(op.token, Answer::Read(Err(error.into())));
+            let (_, response) = client.response::<FetchRequest>(version);
+            let told = partitions(&response)[0];
+            assert_eq!((told.error_code, told.damaged.error()), (2, (version >= 12).then_some(error)));
+        }
+    }
+}
+
+#[test]
 fn what_cannot_be_read_is_refused_partition_by_partition() {
     for version in versions(ApiKey::Fetch) {
         let mut client = Client::new();
