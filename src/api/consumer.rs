@@ -22,6 +22,10 @@ use crate::handle::{Error, ErrorKind, Result, block_on, block_on_for};
 
 /// Backoff before retrying a failed read of a partition.
 const RETRY: Duration = Duration::from_millis(20);
+/// Backoff while a partition's records cannot be read from the disk.
+const RETRY_SLOWLY: Duration = Duration::from_millis(250);
+/// The number of such retries, 30 s of them, after which the program is told. Most repairs are over sooner.
+const FAILURES_MAX: u32 = 120;
 /// How long `open` and `seek` wait for leaders to tell where their logs end.
 const LATEST_MAX: Duration = Duration::from_secs(2);
 
@@ -94,7 +98,7 @@ impl ConsumerBuilder {
         let owner: Weak<dyn Owner> = Arc::downgrade(&(Arc::clone(&signal) as Arc<dyn Owner>));
         let inbox = Inbox::new(owner);
         let share = (self.ahead_bytes / count.max(1)).clamp(16 << 10, 8 << 20);
-        let lane = Lane { state, changes: 0 };
+        let lane = Lane::new(state);
         let mut consumer = Consumer {
             news,
             topic: self.topic.clone(),
@@ -161,9 +165,24 @@ struct Lane {
     /// The number of seeks and pauses on this partition so far. Each request is tagged with this number, so that
     /// outdated responses can be ignored.
     changes: u32,
+    /// The number of requests in a row that have met damage.
+    failures: u32,
+    /// The damage that the program was told of last, so that it hears of it once.
+    told: Option<PartitionError>,
 }
 
 impl Lane {
+    fn new(state: State) -> Self {
+        Self { state, changes: 0, failures: 0, told: None }
+    }
+
+    /// Notes a request that has met damage. Returns whether the program is to be told.
+    fn on_damage(&mut self, error: PartitionError) -> bool {
+        self.failures = self.failures.saturating_add(1);
+        let is_lasting = error != PartitionError::StorageFailed || self.failures > FAILURES_MAX;
+        is_lasting && self.told.replace(error) != Some(error)
+    }
+
     fn wants_latest(&self) -> bool {
         matches!(self.state, State::Starting(Start::Latest))
     }
@@ -270,7 +289,7 @@ impl Consumer {
     /// metadata yet.
     pub(super) fn take(&mut self, partition: u32, from: Start) -> Result<()> {
         let count = self.lanes.len().max(partition as usize + 1);
-        self.lanes.resize(count, Lane { state: self.state_of_new, changes: 0 });
+        self.lanes.resize(count, Lane::new(self.state_of_new));
         self.change(partition, State::Starting(from))
     }
 
@@ -291,7 +310,7 @@ impl Consumer {
     /// Puts a partition into `state`, and forgets what was requested or read of it before.
     fn restart(&mut self, partition: u32, state: State) {
         let index = partition as usize;
-        self.lanes[index] = Lane { state, changes: self.lanes[index].changes.wrapping_add(1) };
+        self.lanes[index] = Lane { changes: self.lanes[index].changes.wrapping_add(1), ..Lane::new(state) };
         self.ready.retain(|(other, _)| *other != partition);
         self.todo.retain(|other| *other != index);
         self.ask(index);
@@ -301,7 +320,7 @@ impl Consumer {
     /// consumer group, they stay paused until they are assigned to this member.
     fn grow(&mut self) {
         for index in self.lanes.len()..self.site.partitions(&self.topic) {
-            self.lanes.push(Lane { state: self.state_of_new, changes: 0 });
+            self.lanes.push(Lane::new(self.state_of_new));
             self.todo.push(index);
         }
     }
@@ -341,7 +360,7 @@ impl Consumer {
     /// Requests a partition's next records. If the offset at which to start reading is not known yet, requests that
     /// offset instead.
     fn ask(&mut self, index: usize) {
-        let Lane { state, changes } = &mut self.lanes[index];
+        let Lane { state, changes, .. } = &mut self.lanes[index];
         let partition = u32::try_from(index).expect("partitions are few");
         let token = Token(u64::from(*changes) << 32 | u64::from(partition));
         let locate = |at| Op::Locate { current_epoch: None, at };
@@ -370,16 +389,16 @@ impl Consumer {
         };
         match self.roads.submit(partition, token, Op::Committed(Box::new(op))) {
             Ok(true) => {}
-            Ok(false) => self.later(token),
+            Ok(false) => self.later(token, RETRY),
             Err(error) => self.deleted = Some(error),
         }
     }
 
     /// Schedules a retry of a partition's request. After a backoff, a timer fakes an `Answer::Readable` response, which
     /// makes the consumer ask again.
-    fn later(&self, token: Token) {
+    fn later(&self, token: Token, backoff: Duration) {
         let inbox = Arc::clone(&self.inbox);
-        self.site.alarm().after(RETRY, move || {
+        self.site.alarm().after(backoff, move || {
             highwater_shards::reactor::outside::Answers::on_answer(&*inbox, token, Answer::Readable);
         });
     }
@@ -390,6 +409,9 @@ impl Consumer {
         let lane = &mut self.lanes[index];
         if lane.changes != changes {
             return;
+        }
+        if matches!(answer, Answer::Read(Ok(_)) | Answer::Located(Ok(_))) {
+            (lane.failures, lane.told) = (0, None);
         }
         match (answer, lane.state) {
             (Answer::Readable, _) => self.todo.push(index),
@@ -433,18 +455,33 @@ impl Consumer {
                     );
                     self.ready.push_back((partition, Err(Error::new(ErrorKind::Invalid, words))));
                 }
-                self.later(token);
+                self.later(token, RETRY);
             }
-            (
-                Answer::Read(Err(ReadError { error: error @ PartitionError::StorageFailed, .. }))
-                | Answer::Located(Err(error @ PartitionError::StorageFailed)),
-                _,
-            ) => {
-                self.ready.push_back((partition, Err(error.into())));
+            (Answer::Read(Err(ReadError { error, .. })) | Answer::Located(Err(error)), _)
+                if is_damage(error) =>
+            {
+                if lane.on_damage(error) {
+                    let why = match error {
+                        PartitionError::Damaged { .. } => error.to_string(),
+                        _ => "records cannot be read from the disk; `highwater cluster status` shows which"
+                            .into(),
+                    };
+                    let words = format!("{}/{partition}: {why}", self.topic);
+                    self.ready.push_back((partition, Err(Error::new(ErrorKind::Damaged, words))));
+                }
+                self.later(token, RETRY_SLOWLY);
             }
-            _ => self.later(token),
+            _ => self.later(token, RETRY),
         }
     }
+}
+
+/// Whether a read or a lookup has met damage. `CorruptBatch` is another node's word for a loss whose range is not known.
+fn is_damage(error: PartitionError) -> bool {
+    matches!(
+        error,
+        PartitionError::StorageFailed | PartitionError::Damaged { .. } | PartitionError::CorruptBatch
+    )
 }
 
 /// A future that yields the consumer's next records. Await it, or call [`Next::wait`].
@@ -457,7 +494,8 @@ impl Next<'_> {
     ///
     /// # Errors
     /// - A position is past the end of its log. The partition is then read from its end.
-    /// - Records are damaged. Their partition is not read further until [`Consumer::seek`] moves its position.
+    /// - Records are damaged: no replica has them, or their repair has taken 30 s. The error comes once. Their partition
+    ///   is not read further until they are repaired or given up, or [`Consumer::seek`] moves its position.
     /// - The topic was deleted, or the engine has stopped.
     pub fn wait(self) -> Result<Records> {
         block_on(self)
@@ -474,5 +512,20 @@ impl Future for Next<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.0.poll(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loss_is_told_at_once_and_a_repair_only_if_it_lasts() {
+        let mut lane = Lane::new(State::At(Offset(5)));
+        let told = (0..2 * FAILURES_MAX).filter(|_| lane.on_damage(PartitionError::StorageFailed));
+        assert_eq!(told.collect::<Vec<_>>(), [FAILURES_MAX]);
+        let lost = PartitionError::Damaged { from: Offset(5), to: None };
+        assert_eq!([lane.on_damage(lost), lane.on_damage(lost)], [true, false]);
+        assert!(Lane::new(State::Resting).on_damage(lost));
     }
 }

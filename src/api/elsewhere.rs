@@ -145,7 +145,7 @@ impl Road {
                 let partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
                 let told = partitions.into_iter().find(|told| told.index == index(job.index));
                 let told = told.ok_or(PartitionError::TimedOut)?;
-                check(told.error_code)?;
+                check(told.error_code).map_err(|error| self.explain(job.index, error))?;
                 Ok(Appended {
                     base_offset: Offset::from_wire(told.base_offset).unwrap_or_default(),
                     log_start: Offset::from_wire(told.log_start_offset).unwrap_or_default(),
@@ -155,6 +155,22 @@ impl Road {
             });
             self.inbox.on_answer(job.token, Answer::Appended(appended));
         }
+    }
+
+    /// Returns the error with its range, if `error` means that the partition serves nothing because it has lost records.
+    /// Kafka has one code for that and for a corrupt batch, and only the answer to a Fetch carries the range.
+    fn explain(&mut self, partition: PartitionIndex, error: PartitionError) -> PartitionError {
+        if error != PartitionError::CorruptBatch {
+            return error;
+        }
+        let beyond =
+            FetchPartition { partition: index(partition), fetch_offset: i64::MAX, ..Default::default() };
+        let topic =
+            FetchTopic { topic: Arc::clone(&self.topic), partitions: vec![beyond], ..Default::default() };
+        let request = FetchRequest { topics: vec![topic], ..FetchRequest::default() };
+        let response = self.call(|client| client.call_up_to(4, BY_NAME, &request)).unwrap_or_default();
+        let mut told = response.responses.iter().flat_map(|topic| &topic.partitions);
+        told.find_map(|told| told.damaged.error()).unwrap_or(error)
     }
 
     fn read(&mut self, jobs: Vec<Job>) {
@@ -211,7 +227,7 @@ impl Road {
         let response = self.call(|client| client.call_up_to(2, 7, &request))?;
         let told = response.topics.iter().flat_map(|topic| &topic.partitions).next();
         let told = told.ok_or(PartitionError::TimedOut)?;
-        check_read(told.error_code)?;
+        check_read(told.error_code).map_err(|error| self.explain(partition, error))?;
         Ok(Offset::from_wire(told.offset).map(|offset| Located {
             offset,
             timestamp_ms: (told.timestamp >= 0).then_some(told.timestamp),
@@ -231,7 +247,7 @@ fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
     check_read(told.error_code).map_err(|error| {
         let ends =
             (error == PartitionError::OffsetOutOfRange).then_some(ReadEnds { high_watermark, log_start });
-        ReadError { error, ends }
+        ReadError { error: told.damaged.error().unwrap_or(error), ends }
     })?;
     Ok(ReadOut { high_watermark, log_start, watching: true, ..super::record::fetched(told) })
 }

@@ -19,7 +19,8 @@ use crate::metadata::image::{Image, Topic};
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the fields of a change name themselves")]
 pub enum Event {
-    /// The partition has a new leader, a new leader epoch, or no leader.
+    /// The partition has a new leader, a new leader epoch, or no leader. After a crash, the new leader compares its log
+    /// with the others before it serves. Producers and consumers wait for that.
     LeaderChanged { topic: Arc<str>, partition: u32, leader: Option<NodeId>, epoch: u32 },
     /// The partition's set of in-sync replicas changed.
     IsrChanged { topic: Arc<str>, partition: u32, isr: Vec<NodeId> },

@@ -122,6 +122,7 @@ pub fn check_code(code: i16, message: Option<&str>) -> Result<(), Failure> {
 /// Explains a Kafka error code, for responses that carry no error message.
 pub fn words_of(code: i16) -> String {
     let words = match code {
+        2 => "records are damaged, and no replica has them; `highwater cluster status` names their offsets",
         3 => "there is no such topic; `highwater topic list` shows all",
         5 => "no leader is known at the moment; try again",
         6 => "the node is no longer the leader of the partition; try again",

@@ -33,7 +33,7 @@ pub enum ErrorKind {
     NotEnoughReplicas,
     /// The disk is full.
     StorageFull,
-    /// Stored data could not be read or written.
+    /// Stored data could not be read or written. If no replica has it, the message names the offsets.
     Damaged,
     /// No response arrived in time.
     TimedOut,
@@ -129,7 +129,7 @@ impl From<PartitionError> for Error {
             E::TimedOut => ErrorKind::TimedOut,
             E::Overloaded => ErrorKind::Overloaded,
             E::StorageFull => ErrorKind::StorageFull,
-            E::StorageFailed => ErrorKind::Damaged,
+            E::StorageFailed | E::Damaged { .. } => ErrorKind::Damaged,
             _ => ErrorKind::Invalid,
         };
         // A deposed leader answers `NotLeader` also for records that its successor has.

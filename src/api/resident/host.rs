@@ -38,9 +38,13 @@ use crate::metadata::topic_config::TopicDefaults;
 const APPEND_MAX: Duration = Duration::from_secs(30);
 /// Size of one read in bytes.
 const READ_BYTES: u32 = 1 << 20;
-/// Backoff before an operation on a partition is retried.
+/// Backoff before an operation on a partition is retried. It doubles with each failure in a row.
 const RETRY: Duration = Duration::from_millis(5);
-/// Backoff after a failure of the disk, and between two requests to change retention.
+/// The longest such backoff. An elected replica may refuse operations for long, while it compares or repairs its log.
+const RETRY_MAX: Duration = Duration::from_millis(250);
+/// How long calls wait for the repair of records that the replay needs.
+const REPAIR_MAX: Duration = Duration::from_secs(30);
+/// Backoff between two requests to change retention.
 const RETRY_SLOWLY: Duration = Duration::from_secs(1);
 /// Maximum number of responses passed to the application per iteration of the shard's loop. In-memory appends complete
 /// at once. Without this limit, an application that appends on every response would monopolize the core.
@@ -105,24 +109,48 @@ struct Followed {
     saving: Weak<Saved>,
     /// Whether the state began with a snapshot.
     is_resumed: bool,
-    /// Whether the last read failed on the disk. Requests fail until a retry succeeds.
-    is_unreadable: bool,
+    /// The last backoff, or zero if the last operation succeeded.
+    backoff: Duration,
+    /// Since when reads have failed on the disk.
+    unreadable_since: Option<Instant>,
+    /// The lasting damage that the replay has met. Requests fail with it until a retry succeeds.
+    damage: Option<Error>,
 }
 
 impl Followed {
     fn has_caught_up(&self) -> Result<bool> {
+        if let Some(damage) = &self.damage {
+            return Err(damage.clone());
+        }
         match &self.stage {
-            _ if self.is_unreadable => {
-                let words = format!(
-                    "{}: the log cannot be read at offset {}; check the disk",
-                    self.partition, self.next
-                );
-                Err(Error::new(ErrorKind::Damaged, words))
-            }
             Stage::Reading { until } => Ok(self.next >= *until),
             Stage::Failed(error) => Err(error.clone()),
             Stage::Loading(_) | Stage::Checking(_) | Stage::Locating => Ok(false),
         }
+    }
+
+    /// Keeps track of damage, from the outcome of an operation of the replay.
+    fn note(&mut self, now: Instant, answer: &Answer) {
+        let error = match answer {
+            Answer::Readable => return,
+            Answer::Read(Err(ReadError { error, .. }))
+            | Answer::Located(Err(error))
+            | Answer::EpochEnd(Err(error)) => *error,
+            _ => {
+                (self.backoff, self.unreadable_since, self.damage) = (Duration::ZERO, None, None);
+                return;
+            }
+        };
+        let why = match error {
+            PartitionError::Damaged { .. } => error.to_string(),
+            PartitionError::StorageFailed
+                if now.since(*self.unreadable_since.get_or_insert(now)) >= REPAIR_MAX =>
+            {
+                format!("the log cannot be read at offset {}; see `highwater cluster status`", self.next)
+            }
+            _ => return,
+        };
+        self.damage = Some(Error::new(ErrorKind::Damaged, format!("{}: {why}", self.partition)));
     }
 
     fn fail(&mut self, error: Error) {
@@ -270,10 +298,7 @@ impl<R: Resident> Tenant<R> {
     }
 
     fn on_step(&mut self, cx: &mut Cx<'_, Host<R>>, token: Token, followed: &mut Followed, answer: Answer) {
-        if let Answer::Read(read) = &answer {
-            followed.is_unreadable =
-                matches!(read, Err(ReadError { error: PartitionError::StorageFailed, .. }));
-        }
+        followed.note(cx.now, &answer);
         match (answer, &followed.stage) {
             (Answer::EpochEnd(Ok(end)), Stage::Checking(saved)) => {
                 // An unclean election, or a power failure under `replicated`, can take back committed records.
@@ -295,9 +320,11 @@ impl<R: Resident> Tenant<R> {
                 _,
             ) if followed.next < ends.log_start => self.on_gap(followed, ends.log_start),
             (Answer::Readable, _) => {}
-            _ if followed.is_unreadable => return cx.set_timer(token, cx.now + RETRY_SLOWLY),
             // A new leader does not know the high watermark yet. A deposed leader is told by the next view.
-            _ => return cx.set_timer(token, cx.now + RETRY),
+            _ => {
+                followed.backoff = (followed.backoff * 2).clamp(RETRY, RETRY_MAX);
+                return cx.set_timer(token, cx.now + followed.backoff);
+            }
         }
         self.step(cx, token, followed);
     }
@@ -392,7 +419,9 @@ impl<R: Resident> Host<R> {
             saved: Offset::ZERO,
             saving: Weak::new(),
             is_resumed: false,
-            is_unreadable: false,
+            backoff: Duration::ZERO,
+            unreadable_since: None,
+            damage: None,
         };
         self.tenant.step(cx, self.last_token, &mut followed);
         self.followed.insert(self.last_token, followed);

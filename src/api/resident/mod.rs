@@ -87,7 +87,8 @@ pub trait Resident: 'static {
     );
 
     /// Handles the outcome of [`Core::append`]. On success, all the records are committed, and `offset` is the offset
-    /// of the first record.
+    /// of the first record. The engine does not repeat an append: after a crash, one fails with a retriable error while
+    /// this node compares its log with the others, unless the call has waited for the replay (see `follows`).
     fn appended(&mut self, core: &mut Core<'_>, append: AppendId, offset: Result<u64>) {}
 
     /// Handles the outcome of [`Core::read`]. There are no records if the read began at the high watermark. An offset

@@ -352,12 +352,31 @@ fn a_save_is_given_up_if_compaction_has_removed_records_after_it() {
 }
 
 #[test]
-fn calls_fail_for_as_long_as_the_log_cannot_be_read() {
+fn calls_wait_for_a_comparison_of_logs_and_name_a_loss() {
+    let mut rig = Rig::new();
+    rig.elect(1, 4, None);
+    let mut held = rig.balance();
+    assert_eq!(rig.answer(Answer::Located(Err(PartitionError::NotLeader))), "timer");
+    assert_eq!((rig.expire().as_str(), held.wait_for(Duration::ZERO)), ("locate", None));
+    rig.answer(Answer::Located(Err(PartitionError::Damaged { from: Offset(3), to: Some(Offset(8)) })));
+    let error = held.wait_for(Duration::ZERO).unwrap().unwrap_err();
+    assert!(error.kind() == ErrorKind::Damaged && error.to_string().contains("offsets 3 to 7"), "{error}");
+    assert_eq!(rig.expire(), "locate");
+    rig.answer(high_watermark(0));
+    assert_eq!(rig.balance().wait_for(Duration::ZERO), Some(Ok(0)));
+}
+
+#[test]
+fn calls_wait_for_a_repair_and_then_fail_for_as_long_as_the_log_cannot_be_read() {
     let mut rig = Rig::new();
     rig.elect(1, 4, None);
     rig.answer(high_watermark(1));
     let mut held = rig.balance();
-    assert_eq!(rig.answer(Answer::Read(Err(PartitionError::StorageFailed.into()))), "timer");
+    for _ in 0..30 {
+        assert_eq!(rig.answer(Answer::Read(Err(PartitionError::StorageFailed.into()))), "timer");
+        assert_eq!((rig.expire().as_str(), held.wait_for(Duration::ZERO)), ("read 0", None));
+    }
+    rig.answer(Answer::Read(Err(PartitionError::StorageFailed.into())));
     assert_eq!(held.wait_for(Duration::ZERO).unwrap().unwrap_err().kind(), ErrorKind::Damaged);
     assert_eq!(rig.expire(), "read 0");
     rig.answer(first_record(5));

@@ -1,5 +1,6 @@
 //! Tests of whole nodes inside of the test process.
 
+mod damage;
 mod limits;
 mod panics;
 mod transactions;

@@ -16,7 +16,7 @@ use crate::cli::connect::Connection;
 use crate::cli::output::{refused, write};
 use crate::cli::progress::step;
 use crate::cli::values::{Position, Target, position, target};
-use crate::error::Failure;
+use crate::error::{ExitStatus, Failure};
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
 use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
@@ -89,6 +89,7 @@ impl ConsumeArgs {
                             ));
                             continue;
                         }
+                        self.check_damage(data, range.start)?;
                         router.check(index, data.error_code, None)?;
                         if !write(out, &self.render(data, range, &mut left)?)? {
                             left = 0;
@@ -99,6 +100,19 @@ impl ConsumeArgs {
             })?;
             is_idle = unread == before;
         }
+    }
+
+    /// Fails if the read at `offset` has met damage. While a repair may help, the failure is one that is retried.
+    fn check_damage(&self, data: &PartitionData, offset: i64) -> Result<(), Failure> {
+        let (status, why) = match data.damaged.error() {
+            Some(lost) => (ExitStatus::Refused, lost.to_string()),
+            None if data.error_code == ErrorCode::KafkaStorageError.wire() => {
+                (ExitStatus::Unreachable, "it waits for a repair; see `highwater cluster status`".into())
+            }
+            None => return Ok(()),
+        };
+        let (topic, index) = (&self.target.topic, data.partition_index);
+        Err(Failure::new(status, format!("{topic}:{index} cannot be read at offset {offset}: {why}")))
     }
 
     fn ranges(&self, router: &mut Router<'_>) -> Result<Unread, Failure> {
