@@ -40,4 +40,5 @@ Examples:
 It only reads, takes no lock, and may run beside a node. A running node writes on and deletes while this reads: then the
 tail of a file may look torn, and a file may be gone. What is not right is printed with file, position and reason:
 `damaged` ends with exit status 6; `torn` is what a crash may leave behind what was promised, and is cut off at start.
+Damage that a checkpoint records counts too, until the node has repaired it and written the next checkpoint.
 ";

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use highwater_shards::log::checkpoint::{BadCheckpoint, Checkpoint, LogState, Resume};
-use highwater_shards::log::disk::SegmentName;
+use highwater_shards::log::checkpoint::{BadCheckpoint, Checkpoint, Damage, LogState, Resume};
+use highwater_shards::log::disk::{FolderName, SegmentName};
 use serde_json::{Value, json};
 
 use super::file::Source;
@@ -17,8 +17,8 @@ pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Resul
         Ok(bytes) => bytes,
         Err(e) => return report.unreadable(path, 0, &e),
     };
-    let checkpoint = match Checkpoint::parse(&bytes) {
-        Ok(checkpoint) => checkpoint,
+    let (checkpoint, damaged) = match Checkpoint::parse_with_damage(&bytes) {
+        Ok(parsed) => parsed,
         Err(bad) => {
             report.file("checkpoint", path, vec![("file_bytes", json!(bytes.len()))])?;
             let position = match bad {
@@ -57,6 +57,9 @@ pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Resul
     }
     for log in &checkpoint.logs {
         report.item("log", path, log_fields(log))?;
+        if let Some(damage) = damaged.get(&log.partition) {
+            report_damage(path, log, damage, report)?;
+        }
         known.moved.insert(log.partition, log.moved);
         for segment in &log.segments {
             let name =
@@ -65,6 +68,37 @@ pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Resul
             // may name its segments, and one of them is outdated.
             known.promised.entry(name).and_modify(|bytes| *bytes = None).or_insert(Some(segment.bytes));
         }
+    }
+    Ok(())
+}
+
+/// Reports the damage that the node had found, and not repaired yet, when it wrote the checkpoint.
+fn report_damage(
+    path: &Path,
+    log: &LogState,
+    damage: &Damage,
+    report: &mut Report<'_>,
+) -> Result<(), Failure> {
+    let name = format!("the log in partitions/{}", FolderName(log.partition));
+    for hole in &damage.holes {
+        let what = match hole.is_empty() {
+            true => format!("has a damaged segment at offset {}, which lacks no record", hole.start),
+            false => format!("lacks the offsets {} to {}", hole.start, hole.end.0 - 1),
+        };
+        report.damaged(path, format!("{name} {what}"))?;
+    }
+    if damage.is_tail_suspect {
+        report.damaged(path, format!("{name} may lack records from offset {} on", log.end))?;
+    }
+    if damage.is_start_unknown {
+        let reason =
+            format!("the start of {name} was lost with a checkpoint, so a hole there may be deleted records");
+        report.finding(path, 0, Severity::Noted, reason)?;
+    }
+    if let Some(from) = damage.derived_end {
+        let reason =
+            format!("{name} must be read again from offset {from}, for its producers and transactions");
+        report.finding(path, 0, Severity::Noted, reason)?;
     }
     Ok(())
 }

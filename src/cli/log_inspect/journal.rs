@@ -11,7 +11,7 @@ use highwater_shards::log::inspect::{BadJournalFile, JournalFile};
 use highwater_shards::log::journal::{
     CutReason, Journal, JournalConfig, JournalEvent, JournalStart, OnDamage, RecoveryReport,
 };
-use highwater_shards::log::{FatalReason, Lsn, Note};
+use highwater_shards::log::{FatalReason, Lsn, Mark, Note};
 use highwater_shards::time::Instant;
 use serde_json::{Value, json};
 
@@ -32,6 +32,7 @@ struct Counts {
     batches: u64,
     batch_bytes: u64,
     notes: u64,
+    marks: u64,
     first: Option<Lsn>,
     last: Option<Lsn>,
 }
@@ -124,6 +125,11 @@ impl Pass<'_> {
                         known.noted.insert(*partition);
                     }
                 }
+                JournalEvent::ReplayedMark { lsn, .. } => {
+                    let count = counts.entry(self.file_of(*lsn)).or_default();
+                    count.add(*lsn);
+                    count.marks += 1;
+                }
                 _ => {}
             }
             Ok(())
@@ -192,6 +198,15 @@ impl Pass<'_> {
                 });
                 report.item("note", path(*lsn), fields)
             }
+            JournalEvent::ReplayedMark { partition, mark, lsn } => {
+                let mut fields = fields(*lsn, *partition);
+                fields.extend(match mark {
+                    Mark::Committed(offset) => Some(("high_watermark", json!(offset.0))),
+                    Mark::Joined(epoch) => Some(("joined_epoch", json!(epoch.0))),
+                    _ => None,
+                });
+                report.item("mark", path(*lsn), fields)
+            }
             _ => Ok(()),
         }
     }
@@ -211,7 +226,7 @@ impl Pass<'_> {
             CutReason::Entry => "an entry of the chunk is damaged",
         };
         let (severity, lost) = if cut.damaged {
-            (Severity::Damaged, "flushed records are lost")
+            (Severity::Damaged, "flushed records are missing on this node")
         } else {
             (Severity::Torn, "nothing proves that they had been flushed")
         };
@@ -279,6 +294,7 @@ fn file_fields(file: &File<'_>) -> Fields {
         ("batches", json!(counts.batches)),
         ("batch_bytes", json!(counts.batch_bytes)),
         ("notes", json!(counts.notes)),
+        ("marks", json!(counts.marks)),
         ("first_lsn", json!(counts.first.map(lsn_text))),
         ("last_lsn", json!(counts.last.map(lsn_text))),
         ("file_bytes", json!(file.source.bytes)),

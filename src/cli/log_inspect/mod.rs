@@ -37,6 +37,8 @@ use report::{Report, Severity};
 /// Maximum number of folder levels searched below the given path. Three is enough to reach every file from the parent
 /// of a data directory.
 const DEPTH_MAX: usize = 3;
+/// The bit of a partition index that marks records that were set aside, and the suffix of their folder.
+const ASIDE: (u32, &str) = (1 << 31, ".set-aside");
 
 impl LogCommand {
     /// Carries out the command, and prints to `out`, which is standard output.
@@ -96,7 +98,7 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
         let mut files = Vec::new();
         walk(path, DEPTH_MAX, &mut files).map_err(environment)?;
         files.sort_by(|(_, a), (_, b)| a.cmp(b));
-        let is_whole = path.join("partitions").is_dir();
+        let is_whole = ["partitions", "journal-0"].iter().any(|folder| path.join(folder).is_dir());
         let mut journals: BTreeMap<PathBuf, Vec<PathBuf>> = BTreeMap::new();
         for (_, path) in files.iter().filter(|(kind, _)| *kind == Kind::Journal) {
             journals.entry(path.parent().unwrap_or(path).to_owned()).or_default().push(path.clone());
@@ -191,8 +193,16 @@ fn kind_of(path: &Path) -> std::io::Result<Option<Kind>> {
 /// Returns the segment that a file belongs to, based on the file name and the folder name.
 fn segment_of(path: &Path, suffix: &str) -> Option<SegmentName> {
     let folder = path.parent()?.canonicalize().ok()?;
-    let partition = FolderName::parse(folder.file_name()?.to_str()?)?.0;
+    let folder = folder.file_name()?.to_str()?;
+    let (folder, bit) = folder.strip_suffix(ASIDE.1).map_or((folder, 0), |folder| (folder, ASIDE.0));
+    let mut partition = FolderName::parse(folder)?.0;
+    partition.index.0 |= bit;
     SegmentName::parse(partition, path.file_name()?.to_str()?.strip_suffix(suffix)?)
+}
+
+/// Whether a segment holds committed records that a follower saved before a truncation. No checkpoint names it.
+fn is_aside(name: &SegmentName) -> bool {
+    name.partition.index.0 & ASIDE.0 != 0
 }
 
 /// Returns the shard whose folder contains this journal file or checkpoint.

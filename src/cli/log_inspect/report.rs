@@ -112,7 +112,10 @@ impl<'a> Report<'a> {
         if damaged == 0 {
             return Ok(());
         }
-        let message = format!("{damaged} damaged places were found in {files} files; each is named above");
+        let message = format!(
+            "{damaged} damaged places were found in {files} files; each is named above. Delete nothing: start the node, \
+             and `highwater log verify` has it repair them from other replicas"
+        );
         Err(Failure::new(ExitStatus::Damaged, message))
     }
 

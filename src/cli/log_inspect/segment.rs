@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::file::Source;
 use super::report::{Report, Severity, batch_fields};
-use super::{Known, segment_of};
+use super::{ASIDE, Known, is_aside, segment_of};
 use crate::error::Failure;
 
 /// Size in bytes of one read from the file. A larger batch is read whole.
@@ -31,12 +31,15 @@ pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Resul
         Err(bad) => {
             report.file("segment", path, vec![("file_bytes", json!(source.bytes))])?;
             // When the log has a checkpoint that does not name this file, nothing in the file is guaranteed.
-            let is_new = by_name.is_some() && !known.promised.is_empty() && promised.is_none();
+            let is_new = by_name.is_some_and(|name| !is_aside(&name))
+                && !known.promised.is_empty()
+                && promised.is_none();
             let severity = if is_new { Severity::Torn } else { Severity::Damaged };
             return report.finding(path, 0, severity, bad);
         }
     };
-    let mut pass = Pass { path, source, header, promised: None, has_checkpoint: !known.promised.is_empty() };
+    let has_checkpoint = !known.promised.is_empty() && !is_aside(&header.name);
+    let mut pass = Pass { path, source, header, promised: None, has_checkpoint };
     pass.promised = known.promised(&header.name);
     if by_name.is_some_and(|name| name != header.name) {
         report.damaged(path, "the header names another segment than the file name does")?;
@@ -117,7 +120,8 @@ impl Pass<'_> {
             self.path,
             vec![
                 ("topic_id", json!(name.partition.topic.to_string())),
-                ("partition", json!(name.partition.index.0)),
+                ("partition", json!(name.partition.index.0 & !ASIDE.0)),
+                ("set_aside", json!(is_aside(&name).then_some(true))),
                 ("base_offset", json!(name.base.0)),
                 ("generation", json!(name.generation)),
                 ("begun_ms", json!(self.header.begun_ms)),
@@ -133,6 +137,11 @@ impl Pass<'_> {
                 ("checkpoint_bytes", json!(self.promised)),
             ],
         )?;
+        if is_aside(&name) {
+            let reason =
+                "these committed records were set aside, because a leader lacked them; no log has them now";
+            report.finding(self.path, 0, Severity::Noted, reason)?;
+        }
         if report.lists {
             self.scan(&mut Findings::default(), &mut |frame| {
                 let mut fields = vec![("position", json!(frame.position))];

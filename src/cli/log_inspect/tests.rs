@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use highwater_shards::batch::{BatchBuilder, put_patched};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use highwater_shards::log::Note;
-use highwater_shards::log::checkpoint::{Checkpoint, LogState, Resume};
+use highwater_shards::log::checkpoint::{Checkpoint, Damage, Encoder, LogState, Resume};
 use highwater_shards::log::disk::{DiskEvent, DiskOp, FileName, SECTOR};
 use highwater_shards::log::journal::{Journal, JournalConfig, JournalEvent, JournalStart, Urgency};
 use highwater_shards::log::segment::SegmentMeta;
@@ -44,7 +44,10 @@ fn stored(base: u64, value: &[u8]) -> BytesMut {
 
 /// Returns a segment file with forty batches of 5,000 bytes, and its index.
 fn segment() -> (Vec<u8>, Index) {
-    let name = segment_name();
+    segment_named(segment_name())
+}
+
+fn segment_named(name: SegmentName) -> (Vec<u8>, Index) {
     let mut bytes = SegmentHeader { name, begun_ms: 1_100 }.to_bytes().to_vec();
     let (mut index, mut builder) = (Index::default(), IndexBuilder::new());
     for base in 100..140 {
@@ -112,7 +115,7 @@ impl Data {
         index.put_file(&mut bytes, &segment_name());
         fs::write(data.index(), bytes).unwrap();
         data.write_checkpoint(segment.len() as u64);
-        data.write_journal();
+        data.write_journal(false);
         data
     }
 
@@ -175,7 +178,7 @@ impl Data {
 
     /// Writes a journal in which damage to an early entry cannot be mistaken for a torn write. To that end, each entry
     /// is synced before the next is written.
-    fn write_journal(&self) {
+    fn write_journal(&self, has_mark: bool) {
         let config = JournalConfig {
             file_bytes: 64 * SECTOR as u64,
             batch_bytes_max: 4 * SECTOR,
@@ -190,6 +193,11 @@ impl Data {
             let epoch = LeaderEpoch(3);
             journal.append(Instant::ZERO, partition(), Offset(base), epoch, &batch, Urgency::Sync).unwrap();
             carry_out(&mut journal, &folder);
+        }
+        // A mark is stored as a truncation beyond every log.
+        let mark = Note::Truncated { end: Offset(1 << 63 | 140) };
+        if has_mark {
+            journal.note(Instant::ZERO, partition(), mark, Urgency::Sync).unwrap();
         }
         let note = Note::Started { start: Offset(100) };
         journal.note(Instant::ZERO, partition(), note, Urgency::Sync).unwrap();
@@ -345,6 +353,52 @@ fn what_a_checkpoint_promised_and_is_not_there_is_damage_and_what_lies_behind_is
     fs::write(data.checkpoint(), checkpoint.encode().concat()).unwrap();
     let (lines, damaged) = inspected(&data.0, false);
     assert!(!damaged, "{lines:?}");
+}
+
+#[test]
+fn damage_that_a_checkpoint_records_is_named() {
+    let data = Data::new();
+    let checkpoint = Checkpoint::parse(&fs::read(data.checkpoint()).unwrap()).unwrap();
+    let (mut encoder, mut damage) = (Encoder::new(ShardId(0), 77, 1), Damage::default());
+    damage.holes.push(Offset(110)..Offset(120));
+    encoder.log(&checkpoint.logs[0]);
+    encoder.damage(partition(), &damage);
+    fs::write(data.checkpoint(), encoder.finish(checkpoint.resume).concat()).unwrap();
+    let (lines, damaged) = inspected(&data.0, false);
+    let finding = of_kind(&lines, "finding")[0];
+    assert!(damaged && finding["reason"].as_str().unwrap().ends_with("-2 lacks the offsets 110 to 119"));
+}
+
+#[test]
+fn a_data_directory_without_its_partitions_is_damaged() {
+    let data = Data::new();
+    fs::remove_dir_all(data.0.join("partitions")).unwrap();
+    assert!(inspected(&data.0, false).1);
+}
+
+#[test]
+fn marks_are_listed() {
+    let data = Data::new();
+    data.write_journal(true);
+    let (lines, damaged) = inspected(&data.0, true);
+    let [mark] = of_kind(&lines, "mark")[..] else { panic!("{lines:?}") };
+    assert!(!damaged && mark["high_watermark"] == 140, "{mark}");
+}
+
+#[test]
+fn records_that_were_set_aside_are_read_and_are_no_damage() {
+    let (data, mut name) = (Data::new(), segment_name());
+    name.partition.index.0 |= ASIDE.0;
+    let folder = data.0.join("partitions").join(FolderName(name.partition).to_string());
+    let path = folder.join(format!("{name}.log"));
+    fs::create_dir(&folder).unwrap();
+    fs::write(&path, segment_named(name).0).unwrap();
+    assert_eq!(segment_of(&path, ".log"), Some(name));
+    let (lines, damaged) = inspected(&data.0, false);
+    let aside = lines.iter().find(|line| line["set_aside"] == true).unwrap();
+    assert!(!damaged && aside["partition"] == 2 && aside["records"] == 40, "{aside}");
+    flip(&path, 9_000);
+    assert!(inspected(&data.0, false).1, "nothing cuts such a file at a start, so it is not merely torn");
 }
 
 #[test]
