@@ -15,6 +15,10 @@ tests:
       - { series: 'highwater_partitions_under_replicated{job="c",instance="n"}', values: 0x10 1x60 }
       - { series: 'highwater_unclean_leader_elections_total{job="c",instance="n"}', values: 0x10 1x60 }
       - { series: 'highwater_damaged_batches_total{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_damaged_replicas{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_unrepairable_replicas{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_comparing_replicas{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_set_aside_offsets_total{job="c",instance="n"}', values: 0x10 1x60 }
       - { series: 'highwater_disk_free_bytes{job="c",instance="n"}', values: 50x10 5x60 }
       - { series: 'highwater_disk_bytes{job="c",instance="n"}', values: 100x70 }
       - { series: 'highwater_appends_overloaded_total{job="c",instance="n"}', values: 0x10 9+9x60 }
@@ -42,6 +46,10 @@ tests:
           - { labels: '{alertname="HighwaterUnderReplicated"}', value: 1 }
           - { labels: '{alertname="HighwaterUncleanElection"}', value: 1 }
           - { labels: '{alertname="HighwaterDamagedRecords"}', value: 1 }
+          - { labels: '{alertname="HighwaterDamageNotRepaired"}', value: 1 }
+          - { labels: '{alertname="HighwaterRecordsUnrepairable"}', value: 1 }
+          - { labels: '{alertname="HighwaterElectionUnfinished"}', value: 1 }
+          - { labels: '{alertname="HighwaterRecordsSetAside"}', value: 1 }
           - { labels: '{alertname="HighwaterDiskFilling"}', value: 1 }
           - { labels: '{alertname="HighwaterDiskOverloaded"}', value: 1 }
           - { labels: '{alertname="HighwaterSlowFlush"}', value: 1 }

@@ -63,13 +63,40 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "A replica outside the ISR became leader, so acknowledged records may be lost."
-          description: "Have producers send again what they sent before the election."
+          description: "Other replicas save what it lacks in partitions/*.set-aside. Have producers send again what they sent before the election."
       - alert: HighwaterDamagedRecords
-        expr: highwater_damaged_batches_total > 0
+        expr: increase(highwater_damaged_batches_total[1h]) > 0 or increase(highwater_repairs_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} found damaged records on its disk."
+          description: "It repairs them from other replicas. Run `highwater log verify --node ID`, and check the disk."
+      - alert: HighwaterDamageNotRepaired
+        expr: sum by (job, instance) (highwater_damaged_replicas) > 0
+        for: 15m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} read damaged records from its disk."
-          description: "Run `highwater cluster drain ID`, and `highwater log inspect DATA_DIR` on its host."
+          summary: "{{ $value }} replicas on {{ $labels.instance }} are still damaged."
+          description: "`highwater cluster status` shows what they wait for. Start the nodes that are down, and delete no files."
+      - alert: HighwaterRecordsUnrepairable
+        expr: sum by (job) (highwater_unrepairable_replicas) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} partitions lack records that no replica has."
+          description: "`highwater cluster status` names the offsets. Restore the files from a backup; without one, see `highwater partition accept-loss`."
+      - alert: HighwaterElectionUnfinished
+        expr: sum by (job) (highwater_comparing_replicas) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} partitions are not served, because their elected replica waits for the logs of others."
+          description: "`highwater cluster status` names the nodes to start."
+      - alert: HighwaterRecordsSetAside
+        expr: sum by (job, instance) (highwater_set_aside_offsets_total) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} had committed records that their leader lacked."
+          description: "It saved them in partitions/*.set-aside, which `highwater log inspect DATA_DIR` lists. A restart ends this alert."
       - alert: HighwaterDiskFilling
         expr: highwater_disk_free_bytes / highwater_disk_bytes < 0.1
         for: 5m
