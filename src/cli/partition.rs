@@ -104,7 +104,10 @@ impl PartitionCommand {
             | Self::Move(MoveArgs { chosen: Chosen { targets, admin }, .. })
             | Self::Elect(ElectArgs { chosen: Chosen { targets, admin }, .. })
             | Self::Cancel(Chosen { targets, admin }) => (targets, admin),
-            Self::AcceptLoss(args) => return args.run(out),
+            Self::AcceptLoss(args) => {
+                args.target()?.map(|target| find(&args.admin, &[target])).transpose()?;
+                return args.run(out);
+            }
         };
         let mut partitions = find(admin, targets)?;
         match self {
@@ -163,7 +166,7 @@ impl MoveArgs {
 }
 
 /// Returns the partitions of the targets, or all partitions if there are no targets.
-pub(super) fn find(admin: &AdminArgs, targets: &[Target]) -> Result<Vec<Partition>, Failure> {
+fn find(admin: &AdminArgs, targets: &[Target]) -> Result<Vec<Partition>, Failure> {
     let names = |target: &Target, p: &Partition| {
         target.topic == p.topic && target.partition.is_none_or(|index| index.cast_unsigned() == p.partition)
     };

@@ -170,8 +170,11 @@ impl Survey {
             State::Rewriting | State::Rereading => (Next::Wait, Vec::new()),
             _ if !absent.is_empty() => (Next::StartNodes, absent),
             State::Waiting | State::Unrepairable if !too_old.is_empty() => (Next::UpgradeNodes, too_old),
-            State::Unrepairable => (Next::RestoreOrAcceptLoss, Vec::new()),
-            State::Waiting | State::Comparing => (Next::Wait, replica.waits_for.clone()),
+            // A node that has just returned may not have been asked yet.
+            State::Unrepairable if replica.waits_for.is_empty() => (Next::RestoreOrAcceptLoss, Vec::new()),
+            State::Waiting | State::Comparing | State::Unrepairable => {
+                (Next::Wait, replica.waits_for.clone())
+            }
         };
         Some(Finding {
             topic: topic.name.to_string(),
@@ -324,6 +327,9 @@ pub(crate) mod tests {
         let (lost, waiting) = (|| damaged(RepairState::Unrepairable), || damaged(RepairState::Waiting));
         assert_eq!(steps([lost(), waiting(), waiting()]), vec![(Next::RestoreOrAcceptLoss, vec![]); 3]);
         assert_eq!(steps([lost(), waiting(), Err(Silence::Down)]), vec![(Next::StartNodes, vec![3]); 2]);
+        let mut unasked = lost();
+        unasked.as_mut().unwrap().shards[0].replicas[0].waits_for.push(NodeId(3));
+        assert_eq!(steps([unasked, whole(), whole()]), [(Next::Wait, vec![3])]);
         assert_eq!(steps([lost(), whole(), Err(Silence::TooOld)]), [(Next::UpgradeNodes, vec![3])]);
     }
 

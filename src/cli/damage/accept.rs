@@ -45,18 +45,15 @@ pub struct AcceptLossArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    admin: AdminArgs,
+    pub(in crate::cli) admin: AdminArgs,
 }
 
 impl AcceptLossArgs {
     pub(in crate::cli) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        if let Some(target) = self.target()? {
-            crate::cli::partition::find(&self.admin, &[target])?;
-        }
         self.run_with(&mut Client::new(&self.admin)?, out)
     }
 
-    fn target(&self) -> Result<Option<Target>, Failure> {
+    pub(in crate::cli) fn target(&self) -> Result<Option<Target>, Failure> {
         match (self.target.clone(), self.partition) {
             (Some(Target { partition: Some(_), .. }), Some(_)) => Err(Failure::new(
                 ExitStatus::Usage,
