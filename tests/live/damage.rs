@@ -1,0 +1,148 @@
+//! Tests what an operator and an application see of damaged segments, and the commands that repair or give them up.
+
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+use crate::cluster::Fleet;
+use crate::node::{Home, Node, http_get, wait_for, without_own_settings};
+
+const VALUES: [&str; 3] = ["the-first-record", "the-second-record", "the-third-record"];
+const REFUSED: i32 = 1;
+const DAMAGED: i32 = 6;
+
+/// Runs a command against the node of `home`. Returns its exit status, and what it printed.
+fn run_with(home: &Home, line: &str, input: &str) -> (i32, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_highwater"));
+    without_own_settings(&mut command);
+    command
+        .env("HIGHWATER_ADMIN", home.admin.to_string())
+        .env("HIGHWATER_BOOTSTRAP", home.client.to_string());
+    command.env("XDG_CONFIG_HOME", &home.root).current_dir(&home.root).args(line.split(' '));
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    println!("$ highwater {line}\n{said}");
+    (output.status.code().unwrap(), said.into_owned())
+}
+
+#[track_caller]
+fn ends(home: &Home, line: &str, status: i32, words: &str) {
+    let (ended, said) = run_with(home, line, "");
+    assert!(
+        ended == status && said.contains(words),
+        "{line}: expected status {status} and `{words}`: {ended}"
+    );
+}
+
+/// Creates the topic `t`, and writes each of [`VALUES`] as a batch of its own.
+fn fill(home: &Home, replicas: usize) {
+    ends(home, "cluster wait --timeout 120", 0, "in sync");
+    ends(home, &format!("topic create t --partitions 1 --replication-factor {replicas}"), 0, "t");
+    for value in VALUES {
+        assert_eq!(run_with(home, "topic produce t", value).0, 0);
+    }
+    ends(home, "cluster wait --timeout 120", 0, "in sync");
+}
+
+/// Flips a bit of `value` in the segment that holds it. A second call undoes that.
+fn flip(home: &Home, value: &str) {
+    let entries = |folder: PathBuf| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let (rest, mut files) = (&value.as_bytes()[1..], entries(home.data.join("partitions")).flat_map(entries));
+    let found = files.find_map(|path| {
+        let bytes = fs::read(&path).ok()?;
+        let at = bytes.windows(rest.len()).position(|window| window == rest)? - 1;
+        Some((path, at, bytes[at]))
+    });
+    let (path, at, byte) = found.expect("a clean stop moves all records to segments");
+    fs::File::options().write(true).open(path).unwrap().write_all_at(&[byte ^ 1], at as u64).unwrap();
+}
+
+fn metric(home: &Home, name: &str) -> u64 {
+    let (_, text) = http_get(home.admin, "/metrics").unwrap();
+    let samples = text.lines().filter(|line| line.starts_with(&format!("highwater_{name}{{")));
+    samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+}
+
+fn stop(nodes: Vec<Option<Node>>) {
+    let nodes: Vec<Node> = nodes.into_iter().flatten().collect();
+    nodes.iter().for_each(Node::terminate);
+    nodes.into_iter().for_each(|mut node| assert!(node.wait_exit().success()));
+}
+
+#[test]
+fn a_single_node_names_its_loss_until_the_file_is_restored_or_the_records_are_given_up() {
+    let home = Home::new("damage-one").set("profile", "dev").small_journal().two_shards();
+    let node = home.start();
+    fill(&home, 1);
+    assert!(node.stop().success());
+    let node = home.start();
+    ends(&home, "log verify", 0, "all is whole");
+    flip(&home, VALUES[1]);
+    ends(&home, "log verify", DAMAGED, "offsets 1 to 1  unrepairable");
+    flip(&home, VALUES[1]);
+    ends(&home, "log verify", 0, "all is whole");
+
+    flip(&home, VALUES[1]);
+    ends(&home, "log verify", DAMAGED, "`highwater partition accept-loss t:0`");
+    ends(&home, "cluster wait --timeout 1", REFUSED, "t:0 is damaged on node 1 and lacks offsets 1 to 1");
+    ends(&home, "cluster status", 0, "offsets 1 to 1  unrepairable");
+    ends(&home, "top", 0, "critical: t:0 is damaged on node 1");
+    ends(&home, "topic consume t", REFUSED, "the records at offsets 1 to 1 are damaged");
+    assert_eq!(["damaged_replicas", "unrepairable_replicas"].map(|name| metric(&home, name)), [1, 1]);
+
+    // The knowledge of the damage is in the checkpoint, and so in a backup.
+    assert!(node.stop().success());
+    ends(&home, "backup node backup --data-dir data", 0, "node 1");
+    fs::remove_dir_all(&home.data).unwrap();
+    ends(&home, "restore node backup --data-dir data", 0, "node 1");
+    ends(&home, "log inspect data", DAMAGED, "lacks the offsets 1 to 1");
+    let _node = home.start();
+    ends(&home, "partition accept-loss t --partition 0", 0, "nothing was given up");
+    ends(&home, "partition accept-loss t:1 --yes", REFUSED, "t:1 does not exist");
+    assert_eq!(metric(&home, "lost_offsets_total"), 0);
+    ends(&home, "partition accept-loss t --yes", 0, "t:0: gave up offsets 1 to 1");
+    assert_eq!(metric(&home, "lost_offsets_total"), 1);
+    ends(&home, "topic consume t", 0, &format!("{}\n{}\n", VALUES[0], VALUES[2]));
+    ends(&home, "log verify", 0, "all is whole");
+}
+
+#[test]
+fn three_nodes_repair_each_other_and_give_up_only_what_none_has() {
+    let fleet = Fleet::new("damage-three", 3);
+    let homes = &fleet.homes;
+    let nodes = fleet.start();
+    fill(&homes[0], 3);
+    stop(nodes);
+    let mut nodes = fleet.start();
+    ends(&homes[0], "cluster wait --timeout 120", 0, "in sync");
+    homes.iter().zip(VALUES).for_each(|(home, value)| flip(home, value));
+    ends(&homes[1], "log verify", 0, "all is whole");
+    assert!(homes.iter().all(|home| metric(home, "repair_fetched_bytes_total") > 0));
+
+    assert!(nodes[2].take().unwrap().stop().success());
+    ends(&homes[0], "log verify", REFUSED, "not checked: node 3 is down");
+    homes.iter().for_each(|home| flip(home, VALUES[1]));
+    ends(&homes[0], "log verify", DAMAGED, "t:0: start node 3");
+    ends(&homes[0], "partition accept-loss --all --yes", REFUSED, "start node 3");
+
+    nodes[2] = Some(homes[2].start());
+    let leader = wait_for("the leader to have asked all replicas", || {
+        run_with(&homes[0], "log verify --timeout 5", "");
+        let survey: Value =
+            serde_json::from_str(&http_get(homes[0].admin, "/cluster/damage").ok()?.1).ok()?;
+        let first = &survey["replicas"][0];
+        (first["next"] == "restore_or_accept_loss").then(|| first["leader"].as_u64().unwrap() as usize)
+    });
+    let follower = &homes[leader % 3];
+    ends(follower, "partition accept-loss --all --yes", 0, "t:0: gave up offsets 1 to 1");
+    ends(follower, "log verify", 0, "all is whole");
+    ends(follower, "cluster wait --timeout 120", 0, "in sync");
+    ends(follower, "topic consume t", 0, &format!("{}\n{}\n", VALUES[0], VALUES[2]));
+}
