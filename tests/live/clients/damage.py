@@ -41,7 +41,8 @@ def named(*cases):
 
 # The cases of a line share a cluster with these arguments, until one of them fails.
 DEFAULT = [
-    ({}, named(files.journal_cut, files.journal_zeroed, files.journal_flipped, files.journal_gone)),
+    # In a new cluster no checkpoint is due, which would take the records into segments and the effect from the damage.
+    *(({}, named(case)) for case in (files.journal_cut, files.journal_zeroed, files.journal_flipped, files.journal_gone)),
     ({}, named(absence.move_overtaken_by_delete_records, absence.move_overtaken_by_retention, absence.stale_replica_moved_back)),
     ({}, named(files.segment_flipped, files.segment_cut, files.segment_gone, files.internal_topics_flipped)),
     ({}, named(absence.producer_outlives_its_records, absence.tombstone_waits_for_absent_replica, absence.repeated_delete_records_waits)),
@@ -110,7 +111,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("cases", nargs="*")
-    parser.add_argument("--clusters", type=int, default=2, help="how many run side by side")
+    parser.add_argument("--clusters", type=int, default=4, help="how many run side by side")
     parser.add_argument("--patience", type=float, default=Fleet.patience_s, help="seconds after which a wait fails")
     parser.add_argument("--folder", help="where the data goes; by default beside the binary")
     parser.add_argument("--keep", action="store_true", help="keep the data and logs of failed cases")

@@ -19,10 +19,6 @@ def journal_after_kill_of_all(fleet, damage):
     """Node 1 has the damage, and is the only in-sync replica that runs when the cluster comes back."""
     ledgers = [Ledger(fleet, "journal", replicas) for replicas in ((1, 2, 3), (2, 3, 1))]
     names = [ledger.name for ledger in ledgers]
-    # A checkpoint could take the records into segments, and leave the damage without effect. None follows one so soon.
-    fleet.stop(1)
-    fleet.start(1)
-    fleet.settle()
     for _ in range(5):
         for ledger in ledgers:
             ledger.write(20)
