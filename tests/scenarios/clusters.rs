@@ -102,7 +102,9 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
     let with_transactions = TRANSACTIONS_FROM..TRANSACTIONS_FROM + share_of(12);
     let with_damage = DAMAGE_FROM..DAMAGE_FROM + share_of(40);
     let with_deletions = FORGETTING_FROM..FORGETTING_FROM + share_of(6);
-    for seed in [without_groups, with_groups, with_transactions, with_damage, with_deletions].into_iter().flatten() {
+    for seed in
+        [without_groups, with_groups, with_transactions, with_damage, with_deletions].into_iter().flatten()
+    {
         let outcome = cluster::run(seed, false);
         assert_eq!(outcome.violation, None, "seed {seed}");
         counts.add(&outcome.counts);

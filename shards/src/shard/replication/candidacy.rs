@@ -338,7 +338,9 @@ impl Replication {
             return false;
         }
         let name = replicas.named(assignment.partition);
-        tracing::warn!("{name}: truncating from {end} to {hole}, where this log is damaged; none of that was committed");
+        tracing::warn!(
+            "{name}: truncating from {end} to {hole}, where this log is damaged; none of that was committed"
+        );
         // An offset is given out once in a leader epoch, so this replica asks for the next one.
         let epochs = (assignment.leader_epoch, assignment.partition_epoch);
         let handover = Handover::new(assignment.partition, epochs, (node, own.epoch));
