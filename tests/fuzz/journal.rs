@@ -185,6 +185,8 @@ struct Outcome {
     entries: Vec<Entry>,
     /// The fields of each [`JournalEvent::Lost`].
     losses: Vec<(Option<PartitionId>, Lsn)>,
+    /// The id of the journal, once it is recovered.
+    journal: Option<u64>,
     fatal: Option<FatalReason>,
 }
 
@@ -213,10 +215,10 @@ fn recover(files: &mut Files, start: JournalStart, on_damage: OnDamage) -> Resul
                     return Ok(Outcome::default());
                 }
                 JournalEvent::Recovered(_) => {
-                    return Ok(Outcome { entries, losses, fatal: None });
+                    return Ok(Outcome { entries, losses, journal: Some(journal.journal_id()), fatal: None });
                 }
                 JournalEvent::Fatal(reason) => {
-                    return Ok(Outcome { entries, losses, fatal: Some(reason) });
+                    return Ok(Outcome { entries, losses, journal: None, fatal: Some(reason) });
                 }
                 other => return Err(format!("recovery says {other:?}")),
             }
@@ -261,7 +263,7 @@ impl Target for Recovered {
             ("one-life", make(11, 1, 9, false, false)),
             ("three-lives", make(12, 3, 8, false, false)),
             ("released", make(13, 2, 24, true, false)),
-            ("marks", make(11, 2, 13, false, true)),
+            ("marks", make(14, 2, 13, false, true)),
         ]
     }
 
@@ -301,6 +303,10 @@ impl Target for Recovered {
         let first = first_no(good)?;
         let before = recover(&mut split(first, good), start, OnDamage::Refuse)?;
         let after = recover(&mut split(first, bytes), start, on_damage)?;
+        if start == JournalStart::Begin && on_damage == OnDamage::Repair && after.journal != before.journal {
+            // Without any file header, a salvage takes the journal of the first chunk that it finds.
+            return Ok(());
+        }
         hold(before.fatal.is_none(), || format!("the corpus is no good: {:?}", before.fatal))?;
         // Only entries that were written may be replayed, and in their order. Entries may only be missing at the end,
         // before a file if the headers of earlier files are damaged, or if their loss is reported.
