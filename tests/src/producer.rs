@@ -229,7 +229,7 @@ impl Producer {
         let Some(at) = track.place(uid) else { return Ok(()) };
         match result {
             Ok(base) => {
-                track.acked(at);
+                track.acked(at, !scene.config.forgets);
                 scene.judge.on_acked(open, uid, base.0, scene.now)
             }
             // This error counts only if the node still leads. A deposed

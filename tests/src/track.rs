@@ -106,10 +106,11 @@ impl Track {
         self.unacked.iter().position(|u| u.uid == uid)
     }
 
-    /// Removes the batch at position `at`, which is acknowledged.
-    pub fn acked(&mut self, at: usize) {
+    /// Removes the batch at position `at`, which is acknowledged. `is_kept` is false if it may be deleted, so that
+    /// a later leader may not know the producer.
+    pub fn acked(&mut self, at: usize, is_kept: bool) {
         self.unacked.remove(at);
-        self.known = true;
+        self.known = is_kept;
     }
 
     /// Marks the batch at position `at` as failed. It is sent again at `again_at` or later.
