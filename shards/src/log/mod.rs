@@ -188,8 +188,8 @@ pub enum FatalReason {
     },
     /// A new checkpoint could not be written.
     #[error(
-        "checkpoint: could not be replaced: {error}. The previous checkpoint and the journal still have everything. \
-         Check the disk, then restart"
+        "checkpoint: could not be replaced: {error}. Check the disk, then restart: the node needs only the previous \
+         checkpoint and the journal, and repairs what is missing of them from other replicas"
     )]
     CheckpointFailed {
         /// The error that the disk operation returned.

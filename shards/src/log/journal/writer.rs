@@ -261,16 +261,35 @@ impl Writer {
             return Err(AppendRefused::Full);
         }
         if !fits {
-            self.seal();
-            if std::mem::take(&mut self.barrier_due) {
-                self.barrier = self.sequence;
-                self.wanted = self.sequence;
-                self.open_chunk(now, 0);
-                self.seal();
-            }
+            self.end_chunk(now);
             self.open_chunk(now, need);
         }
         Ok(())
+    }
+
+    /// Seals the open chunk, or the barrier if that is due.
+    fn end_chunk(&mut self, now: Instant) {
+        self.seal();
+        if std::mem::take(&mut self.barrier_due) {
+            self.barrier = self.sequence;
+            self.wanted = self.sequence;
+            self.open_chunk(now, 0);
+            self.seal();
+        }
+    }
+
+    /// See [`super::Journal::leave_file`].
+    pub fn leave_file(&mut self, now: Instant) -> Option<Marker> {
+        let is_ready = self.files.is_ready(FileNo(self.next.file.0 + 1)) && !self.cannot_grow();
+        if self.stop != Stop::No || self.room_at.is_some() || self.next.position == 0 || !is_ready {
+            return None;
+        }
+        self.end_chunk(now);
+        self.next = LogPosition { file: FileNo(self.next.file.0 + 1), position: 0 };
+        self.wanted = self.sequence;
+        self.open_chunk(now, 0);
+        self.seal();
+        Some(Marker(self.wanted))
     }
 
     /// Whether the existing journal files have space for a new entry.

@@ -73,6 +73,8 @@ pub(super) struct Checkpoints {
     is_needed: bool,
     /// The number of a checkpoint that is to be made soon, although the journal may be small.
     wanted: Option<u64>,
+    /// It does not begin before this chunk of the journal is durable.
+    pub wanted_behind: u64,
     /// Whether the final checkpoint of a clean shutdown is complete.
     is_clean: bool,
     /// Partitions that were deleted after the checkpoint in progress recorded them. The checkpoint skips them from then
@@ -180,8 +182,8 @@ impl Checkpoints {
         self.wanted.is_some()
     }
 
-    fn wanted_at(&self) -> Option<Instant> {
-        self.wanted.map(|_| self.ended + WANTED_REST)
+    fn wanted_at(&self, flushed: u64) -> Option<Instant> {
+        self.wanted.filter(|_| flushed >= self.wanted_behind).map(|_| self.ended + WANTED_REST)
     }
 
     pub fn is_needed(&self) -> bool {
@@ -285,7 +287,7 @@ impl Storage {
             || (live >= bytes && live >= self.checkpoints.live_then.saturating_add(bytes / 4))
             || (is_near_end && self.flushed > self.checkpoints.flushed_then)
             || rest_at.is_some_and(|at| at <= self.now)
-            || self.checkpoints.wanted_at().is_some_and(|at| at <= self.now)
+            || self.checkpoints.wanted_at(self.flushed).is_some_and(|at| at <= self.now)
             || self.checkpoints.doom_due().is_some_and(|at| at <= self.now);
         let is_settling = self.stop == Stop::Settling && !self.checkpoints.is_clean;
         let may = (self.stop == Stop::No && is_due) || (is_settling && !self.is_cleaning_up());
@@ -320,7 +322,7 @@ impl Storage {
         if !may || !matches!(self.checkpoints.state, State::Idle) {
             return None;
         }
-        [self.checkpoints.doom_due(), self.checkpoints.rest_at, self.checkpoints.wanted_at()]
+        [self.checkpoints.doom_due(), self.checkpoints.rest_at, self.checkpoints.wanted_at(self.flushed)]
             .into_iter()
             .flatten()
             .min()

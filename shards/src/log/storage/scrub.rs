@@ -77,6 +77,17 @@ impl Storage {
             let segments = &self.logs[slot.0 as usize].as_ref().expect("it is live").segments;
             self.scrubber.urgent.extend(segments.iter().map(|segment| (slot, Check::Segment(segment.base))));
         }
+        self.renew_journal();
+    }
+
+    /// Replaces the checkpoint and the journal's files instead of checking them. Nothing reads them while the shard runs.
+    fn renew_journal(&mut self) {
+        let (now, is_running) = (self.now, self.is_running());
+        if let Some(marker) =
+            self.journal.as_mut().filter(|_| is_running).and_then(|journal| journal.leave_file(now))
+        {
+            self.checkpoints.wanted_behind = marker.0;
+        }
         self.checkpoints.want();
     }
 
@@ -150,8 +161,7 @@ impl Storage {
         }
         let seed = self.journal.as_ref().map_or(0, |journal| journal.journal_id());
         if slice % count == seed % count {
-            // Nothing reads the journal and the checkpoint while the shard runs. After this, neither is needed.
-            self.checkpoints.want();
+            self.renew_journal();
         }
         let (mut checks, mut bytes) = (VecDeque::new(), 0);
         for (slot, log) in self.slots().filter_map(|slot| Some((slot, self.log(slot)?))) {

@@ -283,6 +283,16 @@ fn the_scrubber_reads_each_segment_once_in_a_round_and_finds_a_flipped_bit() {
 }
 
 #[test]
+fn after_a_check_no_journal_file_from_before_it_is_needed() {
+    let mut world = World::new(Kept::Segments, 5);
+    world.harm_journal(A, &numbered(4), Harm::Zeroed);
+    world.verify(&[A]);
+    world.crash(&[A]);
+    world.start_fenced(A);
+    assert_eq!(world.repair_stats(A).damaged_replicas, 0);
+}
+
+#[test]
 fn a_repair_that_waits_for_an_answer_holds_up_neither_a_stop_nor_a_removal() {
     for stops in [true, false] {
         let mut world = checkpointed();
