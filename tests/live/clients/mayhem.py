@@ -106,11 +106,11 @@ class Mayhem:
             self.fleet.verify()
             self.faults.is_damaged = False
 
-    def inflict(self, seconds, names):
+    def inflict(self, seconds, names, left_out):
         """Draws the kinds without putting them back, so that a run of some minutes has all of them."""
         kinds, end = self.faults.kinds(), time.monotonic() + seconds
-        assert set(names) <= set(kinds), f"the kinds of faults are {', '.join(kinds)}"
-        names = names or list(kinds)
+        assert {*names, *left_out} <= set(kinds), f"the kinds of faults are {', '.join(kinds)}"
+        names = [name for name in names or kinds if name not in left_out]
         while True:
             for name in self.random.sample(names, len(names)):
                 n = self.random.choice(list(self.fleet.nodes))
@@ -187,6 +187,7 @@ def main():
     parser.add_argument("--seconds", type=float, default=20, help="how long new faults begin")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--faults", type=lambda names: names.split(","), default=[], help="only these kinds")
+    parser.add_argument("--without", type=lambda names: names.split(","), default=[], help="all kinds but these")
     parser.add_argument("--patience", type=float, default=Fleet.patience_s, help="seconds after which a wait fails")
     parser.add_argument("--folder", help="where the data goes; by default beside the binary")
     parser.add_argument("--keep", action="store_true", help="keep the data and logs if it fails")
@@ -205,7 +206,7 @@ def main():
     mayhem = Mayhem(fleet, options.seed)
     try:
         mayhem.begin()
-        mayhem.inflict(options.seconds, options.faults)
+        mayhem.inflict(options.seconds, options.faults, options.without)
         mayhem.check()
         print(f"ok      mayhem, seed {options.seed}: {mayhem.figures()}")
     except (Exception, KeyboardInterrupt) as why:  # noqa: BLE001 - the nodes must end in any case
