@@ -81,6 +81,8 @@ def cell(kind, way, is_running, fleet):
     assert old or way != "older", f"there is no older copy of {path}"
     spoil.spoil(path, way, functools.partial(middle, ledger), old)
     fleet.note(VICTIM, f"{way}: {path.relative_to(data)}")
+    if is_running and (kind, way) == ("journal-folder", "removed"):
+        fleet.may_end.add(VICTIM)
     (fleet.resume(VICTIM) if is_running else fleet.start(1, 2, 3))
 
     ledger.write(10)

@@ -62,6 +62,8 @@ class Fleet:
     def __init__(self, binary, home, count=3, settings=SMALL, network=None, launcher=()):
         self.binary, self.home, self.network, self.nodes, self.down = binary, home, network, {}, set()
         self.paused, self.topics = set(), {}
+        # Nodes whose journal's folder was removed under them. They end with status 5 and ask for a restart.
+        self.may_end = set()
         home.mkdir(parents=True)
         hosts = [network.host(n) if network else "127.0.0.1" for n in range(1, count + 1)]
         peers = [f"{host}:{port}" for host, port in zip(hosts, free_ports(count))] if count > 1 else []
@@ -104,6 +106,7 @@ class Fleet:
         for n in numbers:
             self.note(n, "start")
             self.nodes[n].start()
+            self.may_end.discard(n)
             self.down.remove(n)
 
     def stop(self, *numbers):
@@ -140,6 +143,10 @@ class Fleet:
     def check_alive(self):
         for n in self.running():
             status = self.nodes[n].process.poll()
+            if status == 5 and n in self.may_end and any("restart" in line for line in self.last_lines(n, 1)):
+                self.down.add(n)
+                self.start(n)
+                continue
             assert status is None, f"node {n} ended by itself with status {status}: {self.last_lines(n, 2)}"
 
     def until(self, what, look):
