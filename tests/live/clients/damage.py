@@ -31,7 +31,8 @@ from fleet import ADOPTING, SMALL, Fleet
 from spoil import KINDS
 
 SCRUBBED = {"storage.scrub_interval_ms": 2000}
-LARGE = {"settings": {"storage.journal_file_bytes": "64MiB"}}
+# The defaults, in place of those of the profile `dev`.
+LARGE = {"settings": {"storage.journal_file_bytes": "64MiB", "storage.tail_bytes": "256MiB", "storage.checkpoint_bytes": "512MiB"}}
 FLEETS, NUMBERS = [], itertools.count()
 
 
