@@ -32,7 +32,7 @@ fn random_lives(seed: u64) -> Tally {
             match random.below(10) {
                 0 if random.one_in(3) => {
                     let urgency = if random.one_in(2) { Urgency::Sync } else { Urgency::Lazy };
-                    let offset = Offset(random.next());
+                    let offset = Offset(random.next() >> 1);
                     let note = match random.below(3) {
                         0 => Note::Truncated { end: offset },
                         1 => Note::Started { start: offset },
