@@ -76,8 +76,9 @@ pub(crate) fn decide(voters: &[Voter], patience: Patience) -> Verdict {
     let lacks = |log: &Standing| answers().any(|(_, other)| lacks_committed(log, &other));
     let rank = |log: &Standing| (!lacks(log), log.joined, log.log_end, !log.is_blind);
     // A whole eligible log has all that is committed, so the hole of a longer one may lie in records that are not.
-    let has_whole =
-        eligible().any(|(voter, log)| voter.may_lead && !log.is_suspect && !log.is_blind && !lacks(&log));
+    let has_whole = eligible().any(|(voter, log)| {
+        voter.may_lead && !log.is_suspect && !log.is_blind && !log.is_beyond_repair && !lacks(&log)
+    });
     // Of equal logs, the first stays.
     let leaders =
         answers().filter(|(voter, log)| voter.may_lead && !(log.is_beyond_repair && has_whole)).rev();

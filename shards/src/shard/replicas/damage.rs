@@ -22,6 +22,14 @@ impl Replicas {
         Standing { cleaned, is_suspect, has_holes, is_beyond_repair, ..standing }
     }
 
+    /// Whether a hole may have held tombstones that this log has not applied, and that logs which have removed them below
+    /// `removed` cannot supply (rule R40).
+    pub fn has_lost_tombstones(&self, slot: Slot, removed: Offset) -> bool {
+        let (start, cleaned) = (self.partitions[slot].log_start(), self.storage.cleaned(slot));
+        let mut holes = self.storage.damage(slot).into_iter().flat_map(|damage| &damage.holes);
+        holes.any(|hole| start < hole.start && hole.start.max(cleaned) < hole.end.min(removed))
+    }
+
     /// Returns the replica that recovery is restoring, which it creates if the checkpoint had none.
     pub fn recovering(&mut self, slot: Slot) -> Option<&mut Partition> {
         let id = self.storage.partition(slot)?;

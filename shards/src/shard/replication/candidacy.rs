@@ -297,6 +297,9 @@ impl Replication {
         // A restart forgets which tombstones the log lacks because it was copied from a compacted one.
         let cleaned =
             voters.iter().filter_map(|voter| Some(voter.standing?.cleaned)).fold(Offset::ZERO, Offset::max);
+        if replicas.has_lost_tombstones(slot, cleaned) && replicas.beyond_repair.insert(slot) {
+            return self.decide(replicas, slot);
+        }
         let partition = &mut replicas.partitions[slot];
         partition.removal.removed = partition.removal.removed.max(cleaned.min(partition.log_end()));
         if partition.derived_end().is_some() {

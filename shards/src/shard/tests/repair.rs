@@ -207,7 +207,7 @@ fn a_leader_drops_damaged_records_that_no_follower_ever_had_and_begins_a_new_epo
     world.pass(3 * SECOND);
     world.written.push(numbered(5));
     world.write("other");
-    assert!(world.state.leader_epoch > LeaderEpoch(0));
+    assert_eq!((world.leader(), world.state.leader_epoch), (A, LeaderEpoch(1)));
     world.assert_whole();
 }
 

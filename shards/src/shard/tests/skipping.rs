@@ -120,6 +120,26 @@ fn a_tombstone_stays_until_a_replica_that_is_away_has_it_too() {
 }
 
 #[test]
+fn a_tombstone_that_is_damaged_here_and_removed_elsewhere_brings_no_key_back() {
+    for down in [&[A][..], &[C, B, A]] {
+        let mut world = World::new(Kept::Compacted, 0);
+        world.write("d=deleted");
+        let batch = crate::batch::BatchBuilder::new().record(1000, Some(b"d"), None);
+        world.produce(Acks::All, batch.record(1000, Some(b"m"), Some(b"m=beside")).build()).unwrap();
+        world.churn();
+        world.churn();
+        world.verify(&[B, C]);
+        world.crash(down);
+        // The journal then brings back the record that compaction had removed.
+        world.files(A).remove(&crate::log::disk::FileName::Checkpoint);
+        world.harm_journal(A, "m=beside", super::harm::Harm::Record);
+        world.start_up(&ALL[..down.len()]);
+        world.pass(3 * SECOND);
+        world.assert_table(&["m=beside"]);
+    }
+}
+
+#[test]
 fn a_deletion_is_answered_once_it_is_on_every_disk_and_a_repeated_one_no_sooner() {
     for slow in ALL {
         let mut world = World::new(Kept::Journal, 5);

@@ -66,7 +66,9 @@ impl Replication {
         let partition = &replicas.partitions[slot];
         let (start, end) = (partition.log_start(), partition.log_end());
         // The log holds records whose tombstones and markers it would never get (rule R40).
-        if start < end && end < terms.removed && partition.removal.removed < terms.removed {
+        let is_stale =
+            (start < end && end < terms.removed) || replicas.has_lost_tombstones(slot, terms.removed);
+        if is_stale && partition.removal.removed < terms.removed {
             let name = replicas.named(partition.id);
             self.log_event(Kind::Emptied, format_args!(
                 "{name}: emptying the log, which ends at {end}: the leader may have removed tombstones up to {}",
