@@ -11,7 +11,9 @@ use crate::forming::Member;
 /// A change of the Raft group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
+    /// Makes exactly these members vote.
     SetVoters(BTreeSet<NodeId>),
+    /// Passes the lead of the group on.
     TransferLeader(NodeId),
     /// Takes a voter or a learner out of the group.
     Remove(NodeId),

@@ -35,17 +35,24 @@ pub fn share_logs(one: DiskId, other: DiskId) -> bool {
 /// Everything that a decision about the members depends on.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts<'a> {
+    /// The present time.
     pub now: Instant,
+    /// The Raft group.
     pub log: &'a LogState,
+    /// The metadata that this node has applied.
     pub image: &'a Image,
 }
 
 /// The Raft group as this node sees it.
 #[derive(Clone, Debug, Default)]
 pub struct LogState {
+    /// The newest term that this node knows.
     pub term: u64,
+    /// The leader of that term, if it is known.
     pub leader: Option<NodeId>,
+    /// The voters and the learners.
     pub members: BTreeMap<NodeId, LogMember>,
+    /// Whether a change of the voters is under way.
     pub is_joint: bool,
     /// Whether this node's disk has no space for the log.
     pub is_full: bool,
@@ -53,10 +60,14 @@ pub struct LogState {
     pub predecessor: Option<(NodeId, Duration)>,
 }
 
+/// A member of the Raft group.
 #[derive(Clone, Debug)]
 pub struct LogMember {
+    /// The disk with which it has joined.
     pub disk: DiskId,
+    /// Where other nodes reach it.
     pub at: Endpoint,
+    /// Whether it is a voter.
     pub votes: bool,
     /// Number of entries that the member lacks; `None` while that is unknown.
     pub behind: Option<u64>,

@@ -29,14 +29,18 @@ pub(super) const REPLACE_TIME_MAX: Duration = Duration::from_secs(8);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Ticket(u64);
 
+/// What the driver tells the roster.
 #[derive(Debug)]
 pub enum Input {
     /// Due a few times a second, and when the leader changes or a node is reported dead.
     Look,
+    /// The result of an [`Output::Act`].
     Acted(Ticket, Result<(), String>),
+    /// The result of an [`Output::Record`].
     Recorded(Ticket, Result<(), Refusal>),
 }
 
+/// What the roster asks of its driver.
 #[derive(Debug)]
 pub enum Output {
     /// Change the Raft group, and answer with [`Input::Acted`].
@@ -96,10 +100,12 @@ impl Roster {
         }
     }
 
+    /// Returns the next thing for the driver to do.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
+    /// Takes an input, with the facts as they are now.
     pub fn handle(&mut self, facts: Facts<'_>, input: Input) {
         let view = self.view(facts);
         match input {
