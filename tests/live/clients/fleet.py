@@ -62,7 +62,7 @@ class Fleet:
     def __init__(self, binary, home, count=3, settings=SMALL, network=None, launcher=()):
         self.binary, self.home, self.network, self.nodes, self.down = binary, home, network, {}, set()
         self.paused, self.topics = set(), {}
-        # Nodes whose journal's folder was removed under them. They end with status 5 and ask for a restart.
+        # Nodes whose journal lost files under them. They may end with status 5 and ask for a restart.
         self.may_end = set()
         home.mkdir(parents=True)
         hosts = [network.host(n) if network else "127.0.0.1" for n in range(1, count + 1)]

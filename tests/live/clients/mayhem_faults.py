@@ -139,7 +139,7 @@ class Faults:
         old = spoil.older(path, data, self.copy(n)) if way == "older" else None
         way = "flipped" if way == "older" and not old else way
         self.fleet.note(n, f"{kind} {way}: {path.relative_to(data)}")
-        if way == "removed" and path.name.startswith("journal-"):
+        if way in ("removed", "older") and path.relative_to(data).parts[0].startswith("journal-"):
             self.fleet.may_end.add(n)
 
         def position_in(file):
