@@ -29,7 +29,7 @@ from comparison import pages, table
 from comparison.brokers import JOIN_DELAY_MS, Brokers, Highwater, Kafka, fetch_kafka
 from comparison.loads import BESIDE_HIGHWATER, BESIDE_KAFKA, BESIDE_PLAIN, Load
 from comparison.rounds import Runs, connection_costs, forgiven, measure
-from comparison.setting import Setting
+from comparison.setting import Setting, seconds_in
 from comparison.table import Row
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -46,13 +46,17 @@ def parse() -> argparse.Namespace:
     add("--bench", type=Path, default=TARGET / "release/highwater-bench")
     add("--dir", type=Path, default=TARGET, help="a folder on the disk to measure")
     add("--runs", type=int, help="rounds of each load (default: 3)")
-    add("--duration", help="of a run (default: 3s, and 1s with --write)")
-    add("--minutes", type=float, help="a limit for the whole; it costs the last loads rounds (default: 9 with --write)")
-    add("--only", default="", help="a pattern for the loads, such as '3 fsync bulk'; --write keeps the others' last runs")
+    add("--duration", help="of a run (default: 3s, and 1s with --write); the quiet client gets at least 2s")
+    add("--minutes", type=float, help="a limit for the whole; it costs the last loads rounds (default: 16 with --write)")
+    add("--only", default="", help="a pattern for the loads, such as '1 fsync quiet'; --write keeps the others' last runs")
     add("--write", action="store_true", help="write the figures into README.md and docs/")
     add("--commit", help="the commit that the binaries were built from (default: HEAD)")
     add("--smoke", action="store_true", help="try each load at a tiny size; --write then writes into target/smoke")
     options = parser.parse_args()
+    try:
+        seconds_in(options.duration or "1s")
+    except ValueError as error:
+        parser.error(str(error))
     if options.write and options.other != "kafka" and not (options.smoke and options.other == "alone"):
         parser.error("--write is for `kafka`")
     others = [] if options.other in ("kafka", "alone", "plain") else [Path(options.other)]
@@ -87,8 +91,11 @@ def compare(setting: Setting, other: str, loads: Sequence[Load]) -> Iterator[Row
                     brokers.warm_up()
             if other == "plain" and nodes == 1:
                 print("\nA connection with TLS: {}. Without: {}.".format(*map(connection_costs, both)))
-            print(f"\n{table.head(nodes, other)}")
+            section = ""
             for load in group:
+                if load.section != section:
+                    section = load.section
+                    print(f"\n{table.head(section, other)}")
                 later.remove(load)
                 if setting.seconds_left() <= 0:
                     return
@@ -136,7 +143,7 @@ def main() -> int:
         except (OSError, subprocess.CalledProcessError) as error:
             raise SystemExit(f"Maven could not fetch Kafka; are Maven and Java 17 installed? {error}") from None
     began = time.monotonic()
-    minutes = options.minutes or (9 if options.write and not options.smoke else math.inf)
+    minutes = options.minutes or (16 if options.write and not options.smoke else math.inf)
     with tempfile.TemporaryDirectory(prefix="beside-", dir=options.dir) as folder:
         setting = Setting(
             node=options.node.resolve(),

@@ -1,24 +1,29 @@
 """Starts and stops the contenders: one node or a cluster, of Highwater or of Kafka, on loopback."""
 
 import contextlib
+import http.client
 import itertools
 import os
+import re
 import shutil
 import socket
 import subprocess
 import tempfile
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from .loads import BULK
+from .loads import BULK, FILLED_RECORDS
 from .setting import ENVIRONMENT, RunError, Setting
 
 KAFKA_VERSION = "4.4.0"
 STARTS_MAX = 2
 # Joining a group is not measured, so the brokers need not wait 3 s for further members.
 JOIN_DELAY_MS = 300
+# Bytes a second that compaction may read and write. This is the default of Highwater; Kafka has no limit by default.
+COMPACTION_RATE = 64 * 2**20
 # These ports lie below those that the kernel gives to clients.
 PORTS = itertools.count(12_000 + os.getpid() % 20 * 200)
 
@@ -34,6 +39,10 @@ def free_address() -> str:
 def cpu_seconds(task: Path) -> float:
     fields = (task / "stat").read_text().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def transferred_bytes(task: Path) -> float:
+    return sum(map(int, re.findall(r"[rw]char: (\d+)", (task / "io").read_text())))
 
 
 def fetch_kafka(target: Path) -> Path:
@@ -63,6 +72,8 @@ class Brokers(ABC):
         self.access: list[str] = []
         self.failed_starts = 0
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.history = ("", "")  # The command that filled a topic for reading, and that topic.
+        self.histories = (f"history-{number}" for number in itertools.count())
 
     @abstractmethod
     def prepare(self, number: int) -> list[str]:
@@ -72,16 +83,41 @@ class Brokers(ABC):
     def durability(self, name: str) -> list[str]:
         """Returns the settings that give a topic this durability."""
 
+    @abstractmethod
+    def compacted_bytes(self) -> float:
+        """Returns how many bytes compactions have read and written."""
+
+    @abstractmethod
+    def renew(self, keys: Sequence[str], is_due: bool) -> None:
+        """Lets the next start use Highwater's settings `keys`. If they change, or if `is_due`, it finds no data."""
+
+    def turns(self) -> Counter[float]:
+        """Returns for each bound in seconds how many turns of the shards' loops took at most that much CPU time."""
+        return Counter()
+
     def target(self) -> list[str]:
         return ["-b", ",".join(self.clients), *self.access]
 
-    def topic(self, name: str, durability: str) -> list[str]:
-        settings = [*self.durability(durability), f"min.insync.replicas={min(self.nodes, 2)}"]
+    def topic(self, name: str, durability: str, replicas: int = 0) -> list[str]:
+        settings = [*self.durability(durability), f"min.insync.replicas={min(replicas or self.nodes, 2)}"]
         return [*self.target(), "-t", name, *(f"--topic-config={setting}" for setting in settings)]
 
-    def bench(self, command: str, topic: str, durability: str = "replicated") -> list[str]:
-        words = [str(self.setting.bench), *command.split(), *self.topic(topic, durability)]
-        return [*words, f"--replication={self.nodes}", "--json", "--no-files"]
+    def bench(self, command: str, topic: str, durability: str = "replicated", replicas: int = 0) -> list[str]:
+        words = [str(self.setting.bench), *command.split(), *self.topic(topic, durability, replicas)]
+        return [*words, f"--replication={replicas or self.nodes}", "--json", "--no-files"]
+
+    def filled(self, command: str) -> str:
+        """Returns a topic with one replica that `command` has filled. Only one is kept, and none without a command."""
+        if self.history[0] != command:
+            (_, old), self.history = self.history, ("", "")
+            if old:
+                self.delete(old)
+            if command:
+                topic, records = next(self.histories), self.setting.scaled(FILLED_RECORDS)
+                self.setting.run(*self.bench(command, topic, replicas=1), f"--records={records}", "--warmup=0s", "--drain=30s")
+                self.history = (command, topic)
+                self.settle()
+        return self.history[1]
 
     def start(self) -> None:
         """Starts the nodes that do not run, and waits until the cluster takes a record."""
@@ -120,6 +156,7 @@ class Brokers(ABC):
         while self.processes:
             self.processes.popitem()[1].wait()
         shutil.rmtree(self.home, ignore_errors=True)
+        self.history = ("", "")
         self.sync()
 
     def delete(self, *topics: str) -> None:
@@ -133,9 +170,9 @@ class Brokers(ABC):
             os.sync()
 
     def drop_page_cache(self) -> None:
+        """Drops what is written out, as everything is after `settle`."""
         for path in self.home.glob("*/**/*.log"):
             with contextlib.suppress(FileNotFoundError), path.open() as file:
-                os.fsync(file.fileno())
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def cpu_seconds(self) -> float:
@@ -161,6 +198,33 @@ class Highwater(Brokers):
     def __init__(self, setting: Setting, nodes: int, program: Path, keys: Sequence[str] = (), has_tls: bool = False) -> None:
         super().__init__(setting, nodes)
         self.program, self.keys, self.has_tls = program, keys, has_tls
+        self.load_keys: Sequence[str] = ()
+        self.admins = [free_address() for _ in range(nodes)]
+
+    def renew(self, keys: Sequence[str], is_due: bool) -> None:
+        if is_due or keys != self.load_keys:
+            self.stop()
+            self.load_keys = keys
+
+    def series(self, name: str) -> Iterator[tuple[str, float]]:
+        """Yields the labels and the value of each series of a metric, from all nodes."""
+        for admin in self.admins:
+            with contextlib.closing(http.client.HTTPConnection(admin, timeout=30)) as link:
+                link.request("GET", "/metrics")
+                text = link.getresponse().read().decode()
+            yield from ((labels, float(value)) for labels, value in re.findall(rf"(?m)^{name}({{.*}})? (\S+)$", text))
+
+    def counter(self, name: str) -> float:
+        return sum(value for _, value in self.series(name))
+
+    def compacted_bytes(self) -> float:
+        return self.counter("highwater_compaction_(?:read|written)_bytes_total")
+
+    def turns(self) -> Counter[float]:
+        counts: Counter[float] = Counter()
+        for labels, value in self.series("highwater_turn_cpu_seconds_bucket"):
+            counts[float(re.findall(r'le="(.*?)"', labels)[0])] += int(value)
+        return counts
 
     def durability(self, name: str) -> list[str]:
         return [f"highwater.durability={name or 'replicated'}"]
@@ -168,7 +232,7 @@ class Highwater(Brokers):
     def prepare(self, number: int) -> list[str]:
         client = self.clients[number - 1]
         # Both contenders are up all the time, and only one of them could claim the cores.
-        keys = ["cores.pin=false", *self.keys]
+        keys = ["cores.pin=false", *self.keys, *self.load_keys]
         if self.nodes > 1:
             keys += ["cluster.mode=cluster", f"cluster.node_id={number}", f"cluster.cluster_addr={self.peers[number - 1]}"]
             keys += [f"cluster.seeds=[{','.join(self.peers)}]", "security.cluster_secret=a secret of the benchmarks"]
@@ -181,7 +245,7 @@ class Highwater(Brokers):
             keys += [f"kafka.listeners={{SSL: {{addr: '{client}', cert_file: '{cert}', key_file: '{key}'}}}}"]
             self.access = ["--tls-ca", str(cert)]
         command = [str(self.program), "serve", "--data-dir", str(self.home / str(number)), "--listen", client]
-        return [*command, "--admin", free_address(), *(f"--set={key}" for key in keys)]
+        return [*command, "--admin", self.admins[number - 1], *(f"--set={key}" for key in keys)]
 
 
 class Kafka(Brokers):
@@ -193,6 +257,9 @@ class Kafka(Brokers):
 
     def durability(self, name: str) -> list[str]:
         return ["flush.messages=1"] if name == "fsync" else []
+
+    def renew(self, keys: Sequence[str], is_due: bool) -> None:
+        pass
 
     def prepare(self, number: int) -> list[str]:
         data, file = self.home / str(number), self.home / f"{number}.properties"
@@ -208,6 +275,8 @@ class Kafka(Brokers):
             # Deleted topics leave the disk and the page cache before the next run.
             "log.segment.delete.delay.ms": 100,
             "log.initial.task.delay.ms": 100,
+            "log.cleaner.backoff.ms": 300,
+            "log.cleaner.io.max.bytes.per.second": COMPACTION_RATE,
         }
         file.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
         quick = "-XX:TieredStopAtLevel=1"
@@ -230,10 +299,16 @@ class Kafka(Brokers):
             self.delete("warm")
             self.settle(5)
 
-    def compiler_seconds(self) -> float:
-        seconds = 0.0
+    def sum_of_threads(self, name: str, figure: Callable[[Path], float]) -> float:
+        total = 0.0
         for process in self.processes.values():
             for task in Path(f"/proc/{process.pid}/task").glob("*"):
                 with contextlib.suppress(OSError):
-                    seconds += cpu_seconds(task) if "CompilerThre" in (task / "comm").read_text() else 0
-        return seconds
+                    total += figure(task) if name in (task / "comm").read_text() else 0
+        return total
+
+    def compiler_seconds(self) -> float:
+        return self.sum_of_threads("CompilerThre", cpu_seconds)
+
+    def compacted_bytes(self) -> float:
+        return self.sum_of_threads("kafka-log-clean", transferred_bytes)

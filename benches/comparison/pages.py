@@ -13,10 +13,10 @@ from pathlib import Path
 
 from . import plot, table
 from .brokers import KAFKA_VERSION
-from .loads import BESIDE_KAFKA
+from .loads import BESIDE_KAFKA, SECTIONS
 from .rounds import Runs
 from .setting import Setting
-from .table import GROUPS, Row
+from .table import Row
 
 BEGIN, END = "<!-- figures -->", "<!-- /figures -->"
 README, PAGE, PLOT = "README.md", "docs/benchmarks.md", "docs/benchmarks.svg"
@@ -96,16 +96,16 @@ def page(origin: Origin, rows: Sequence[Row], other: str) -> str:
         f"Commit {origin.commit} beside {KAFKA}, on {origin.processor}, {origin.machine}.",
         f"Each figure is the median of {origin.rounds} runs of {duration} or of a fixed size. The two brokers take turns.",
     ]
-    for nodes in GROUPS:
-        group = [row for row in rows if row.load.nodes == nodes]
-        parts.append("\n".join([table.head(nodes, KAFKA), *(row.markdown() for row in group)]))
+    for section in SECTIONS:
+        group = [row for row in rows if row.load.section == section]
+        parts.append("\n".join([table.head(section, KAFKA), *(row.markdown() for row in group)]))
         if shares := [share for row in group if (share := row.theirs.median("compiling")) is not None]:
             parts.append(f"In the median load, Kafka's JIT compiler still took {statistics.median(shares):.0%} of its CPU time.")
     return "\n\n".join(filter(None, [*parts, "\n".join(table.shortfalls(rows, other, origin.rounds))]))
 
 
 def headlines(origin: Origin, rows: Sequence[Row]) -> str:
-    ordered = [row for nodes in GROUPS for row in rows if row.load.headline and row.load.nodes == nodes]
+    ordered = [row for section in SECTIONS for row in rows if row.load.headline and row.load.section == section]
     return "\n".join([
         f"Medians at commit {origin.commit} on {origin.processor}, which the client and all nodes share.",
         f"Records have 1 KiB and `acks=all`. [Benchmarks]({PAGE}) has the method, the command and all other figures.",

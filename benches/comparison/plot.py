@@ -4,7 +4,8 @@ import math
 from collections.abc import Sequence
 from xml.sax.saxutils import escape
 
-from .table import GROUPS, Row, number
+from .loads import SECTIONS
+from .table import Row, number
 
 WIDTH, LINE = 880, 22
 MARGIN, AXIS_LEFT, AXIS_RIGHT, OURS_RIGHT = 18, 375, 625, 762
@@ -34,8 +35,8 @@ def draw(rows: Sequence[Row], other: str, caption: str) -> str:
 
     title = f"How many times better Highwater is than {other}; below 1, Kafka leads"
     parts, y, even = [text(MARGIN, 28, title, kind="bold")], 36, x_of(1)
-    for nodes, group in GROUPS.items():
-        members = [(row, ratio) for row, ratio in ratios if row.load.nodes == nodes]
+    for group in SECTIONS:
+        members = [(row, ratio) for row, ratio in ratios if row.load.section == group]
         if not members:
             continue
         y += LINE + 8
@@ -47,7 +48,7 @@ def draw(rows: Sequence[Row], other: str, caption: str) -> str:
             y += LINE
             left, right = sorted((even, x_of(ratio)))
             kind = "won" if ratio >= 1 else "lost"
-            label = row.label(quote="") + (f": {row.load.by}" if row.load.by in ("p50", "p99") else "")
+            label = row.label(quote="") + (f": {row.load.by}" if row.load.by.startswith("p") else "")
             parts += [
                 text(MARGIN, y, label),
                 f'<rect class="{kind}" x="{left:.1f}" y="{y - 11}" width="{right - left:.1f}" height="13"/>',

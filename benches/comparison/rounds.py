@@ -9,19 +9,23 @@ import statistics
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from .brokers import Brokers
-from .loads import BULK, FILLED_RECORDS, RETAINED, Load, Way
+from .loads import FILLED_RECORDS, Load, Neighbour, Way
+from .neighbours import Scene, beside
 from .setting import RunError, Setting
 
-# Rates are per second, and times in seconds. The keys are those of `loads.Figure`, `cpu` and `compiling`.
+# Rates are per second, and times in seconds. The keys are those of `loads.Figure`, `cpu`, `compiling`, `turn`, and a
+# neighbour's `beside_bytes` or `beside_rate`.
 Sample = dict[str, float]
 
 FAILURES_MAX = 2
+LONG_SECONDS_MIN, WARMUP_SECONDS = 2.0, 0.3
 TROUBLES = (RunError, OSError, ValueError, LookupError, subprocess.TimeoutExpired)
 TOPICS = (f"load-{number}" for number in itertools.count())
 
@@ -59,16 +63,28 @@ def meanwhile(command: Sequence[str]) -> Iterator[None]:
             process.kill()
 
 
-def length(setting: Setting, records: int = 0) -> list[str]:
+def seconds_of(setting: Setting, ways: Way) -> float:
+    """Returns how long a timed run is measured."""
+    return max(setting.seconds, LONG_SECONDS_MIN) if Way.LONG in ways and not setting.is_smoke else setting.seconds
+
+
+def length(setting: Setting, records: int = 0, ways: Way = Way.NONE) -> list[str]:
     """Returns the flags that say how long a run is."""
     if records:
-        return [f"--records={records // (100 if setting.is_smoke else 1)}", "--warmup=0s", "--drain=30s"]
-    return [f"--duration={setting.duration}", f"--warmup={'0s' if setting.is_smoke else '300ms'}"]
+        return [f"--records={setting.scaled(records)}", "--warmup=0s"]
+    return [f"--duration={seconds_of(setting, ways)}s", f"--warmup={0 if setting.is_smoke else WARMUP_SECONDS}s"]
 
 
 def sample_of(rate: float, latency: dict[str, Any]) -> Sample:
-    times = {"p50": "p50_us", "p99": "p99_us", "longest": "max_us"}
-    return {"rate": rate} | {figure: latency[key] / 1e6 for figure, key in times.items()}
+    times = {"p50": "p50_us", "p99": "p99_us", "p99.9": "p99_9_us", "longest": "max_us"}
+    return {"rate": rate} | {figure: latency[key] / 1e6 for figure, key in times.items() if key in latency}
+
+
+def slow_turn(before: Counter[float], after: Counter[float]) -> Sample:
+    """Returns the bound of the bucket with the 99.9th percentile of the turns between two readings."""
+    counts = after - before
+    bounds = [bound for bound, count in counts.items() if count >= 0.999 * max(counts.values())]
+    return {"turn": min(bounds)} if bounds else {}
 
 
 def run_for_row(setting: Setting, command: Sequence[object], seconds: float = 40) -> Sample:
@@ -90,11 +106,12 @@ def run_on(brokers: Brokers, load: Load, topic: str, is_first: bool) -> Sample:
     if setting.is_smoke:
         # Batches, partitions and members shrink to a hundredth. A count of records makes a run independent of speed.
         records = load.records or (20_000 if load.mode in ("produce", "e2e") else 0)
-        load = replace(load, command=re.sub(r"00\b", "", load.command), records=records)
+        shrunk, history = (re.sub(r"00\b", "", words) for words in (load.command, load.history))
+        load = replace(load, command=shrunk, history=history, records=records)
     words = load.command.split()
-    if Way.NEW in load.ways:
-        brokers.stop()
+    brokers.renew(load.keys, Way.NEW in load.ways)
     brokers.start()
+    history = brokers.filled(load.history)
     if load.mode == "failover":
         flags = ["--node=1", f"--kill={brokers.processes[1].pid}", f"--partitions={10 if setting.is_smoke else 1000}"]
         flags += [f"--timeout={max(setting.patience(100), 0):.0f}s"]
@@ -106,27 +123,34 @@ def run_on(brokers: Brokers, load: Load, topic: str, is_first: bool) -> Sample:
     if load.mode == "groups":
         command = [str(setting.bench), *words, *brokers.target(), "-t", topic, "--json", "--no-files"]
     else:
-        command = brokers.bench(load.command, topic, load.durability)
-    command += length(setting, load.records)
+        command = brokers.bench(load.command, history if load.mode == "consume" else topic, load.durability)
     if is_first and Way.FILL in load.ways:
-        filler = BULK if load.mode == "consume" else load.command
-        setting.run(*brokers.bench(filler, topic, load.durability), *length(setting, FILLED_RECORDS))
+        setting.run(*command, *length(setting, FILLED_RECORDS), "--drain=30s")
         brokers.settle()
+    if is_first and load.neighbour:
+        # The topic is created before a neighbour can delay that.
+        setting.run(*command, "--records=1", "--warmup=0s")
+    command += [*length(setting, load.records, load.ways), *([] if load.mode == "groups" else ["--drain=30s"])]
     if is_first and Way.AGAIN in load.ways:
         setting.run(*command)
     if Way.COLD in load.ways:
         brokers.drop_page_cache()
+    scene = Scene(brokers, load.durability, f"{topic}-beside", history, seconds_of(setting, load.ways) + WARMUP_SECONDS)
     with contextlib.ExitStack() as stack:
         if Way.CHURN in load.ways:
             stack.enter_context(meanwhile([str(setting.bench), "connect", *brokers.target(), "-c1000000", "--rate=200"]))
-        if Way.BESIDE in load.ways:
-            stack.enter_context(meanwhile(brokers.bench(f"{RETAINED} -d 1h", f"{topic}-bulk", load.durability)))
-        cpu, compiling = brokers.cpu_seconds(), brokers.compiler_seconds()
+        if load.neighbour not in (None, Neighbour.NOBODY):
+            stack.callback(brokers.delete, scene.topic)
+        stack.enter_context(beside(load.neighbour or Neighbour.NOBODY, scene))
+        turns, cpu, compiling = brokers.turns(), brokers.cpu_seconds(), brokers.compiler_seconds()
         summary = json.loads(setting.run(*command))
         cpu, compiling = brokers.cpu_seconds() - cpu, brokers.compiler_seconds() - compiling
-    sample = sample_of(summary["throughput"]["records_per_s"], summary["latency"])
-    # The CPU time of `groups` is mostly that of joining.
-    if load.mode != "groups" and cpu > 0:
+        turn = slow_turn(turns, brokers.turns())
+    sample = sample_of(summary["throughput"]["records_per_s"], summary["latency"]) | scene.figures | turn
+    if not (all(scene.figures.values()) or setting.is_smoke):
+        raise RunError("the neighbour did nothing")
+    # The CPU time of `groups` is mostly that of joining, and that of a quiet client mostly its neighbour's.
+    if load.mode != "groups" and not load.neighbour and cpu > 0:
         records = (summary["log_growth"] or summary["throughput"])["records"] or 1
         sample |= {"cpu": max(cpu - compiling, 0) / records, "compiling": compiling / cpu}
     return sample
@@ -151,8 +175,9 @@ def measure(setting: Setting, load: Load, contenders: Sequence[Brokers], reserve
             brokers.settle()
 
     for at, brokers in enumerate(contenders):
-        # Loads of a fixed size and failovers take long, and spend their time in few requests.
-        if brokers.needs_practice and not load.records and load.mode != "failover":
+        # Loads of a fixed size and failovers take long, and spend their time in few requests. Long loads follow
+        # others with the same requests.
+        if brokers.needs_practice and not load.records and Way.LONG not in load.ways and load.mode != "failover":
             with forgiven(f"practice of {load.key}"):
                 run(at)
     for turn in range(setting.rounds):
@@ -161,7 +186,7 @@ def measure(setting: Setting, load: Load, contenders: Sequence[Brokers], reserve
             if runs.failures < FAILURES_MAX:
                 try:
                     sample = run(at)
-                    if not (sample["rate"] or setting.is_smoke):
+                    if not (sample["rate"] or load.neighbour or setting.is_smoke):
                         raise RunError("nothing was answered in the measured time")
                     runs.samples.append(sample)
                 except TROUBLES as error:
@@ -169,11 +194,11 @@ def measure(setting: Setting, load: Load, contenders: Sequence[Brokers], reserve
                     runs.failures += 1
         if setting.seconds_left() - (time.monotonic() - began) < reserved_seconds:
             break
-    # `metadata` names its own topics, and a failover leaves a node down.
+    # `metadata` and `consume` use other topics, and a failover leaves a node down.
     for at, topic in topics.items():
-        if load.mode not in ("failover", "metadata"):
+        if load.mode not in ("failover", "metadata", "consume"):
             with forgiven("deleting a topic"):
-                contenders[at].delete(topic, f"{topic}-bulk")
+                contenders[at].delete(topic)
     return results
 
 

@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import subprocess
 import time
 from dataclasses import dataclass
@@ -15,6 +16,13 @@ class RunError(Exception):
     """A program failed or took too long."""
 
 
+def seconds_in(duration: str) -> float:
+    found = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s|m)", duration)
+    if not found:
+        raise ValueError(f"{duration} is no duration such as 500ms, 3s or 1m")
+    return float(found[1]) * {"ms": 1e-3, "s": 1, "m": 60}[found[2]]
+
+
 @dataclass(frozen=True)
 class Setting:
     node: Path
@@ -25,6 +33,10 @@ class Setting:
     is_smoke: bool
     deadline: float  # By `time.monotonic`.
 
+    @property
+    def seconds(self) -> float:
+        return seconds_in(self.duration)
+
     def seconds_left(self) -> float:
         return self.deadline - time.monotonic()
 
@@ -32,15 +44,20 @@ class Setting:
         """Returns how long to wait for a step. Without a deadline, the limit only ends what hangs."""
         return seconds * 10 if self.deadline == math.inf else min(seconds, self.seconds_left())
 
-    def run(self, *command: object, seconds: float = 40) -> str:
-        """Returns what a command prints."""
+    def scaled(self, count: int) -> int:
+        return count // 100 if self.is_smoke else count
+
+    def run(self, *command: object, seconds: float = 40, text: str | None = None) -> str:
+        """Returns what a command prints. `text` is its input."""
         words, timeout = [str(word) for word in command], self.patience(seconds)
         if timeout <= 0:
             raise RunError("no time was left")
         # Without this folder, `highwater topic` would read the caller's default context.
         environment = ENVIRONMENT | {"XDG_CONFIG_HOME": str(self.folder)}
         try:
-            done = subprocess.run(words, capture_output=True, text=True, timeout=timeout, env=environment, check=False)
+            done = subprocess.run(
+                words, input=text, capture_output=True, text=True, timeout=timeout, env=environment, check=False
+            )
         except subprocess.TimeoutExpired:
             raise RunError(f"no result within {timeout:.0f} s: {' '.join(words)}") from None
         if done.returncode != 0:

@@ -1,12 +1,14 @@
 """Turns the runs of each load into Markdown."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from .loads import Load
+from .loads import NO_NODE, Load
 from .rounds import Runs
 
-GROUPS = {1: "One node", 3: "Three nodes", 0: "Without a network client"}
+# What stands before a figure in the second line of a cell, if not its name.
+LABELS = {"rate": "", "cpu": "CPU ", "turn": "turns ≤ ", "beside_bytes": "neighbour ", "beside_rate": "neighbour "}
 
 
 def number(value: float, digits: int = 3) -> str:
@@ -17,8 +19,12 @@ def number(value: float, digits: int = 3) -> str:
 def text_of(figure: str, value: float | None) -> str:
     if value is None:
         return ""
-    if figure == "rate":
+    if value == math.inf:
+        return "∞"
+    if figure in ("rate", "beside_rate"):
         return f"{number(value)}/s"
+    if figure == "beside_bytes":
+        return f"{number(value / 1e6)} MB/s"
     scale, unit = (1, "s") if value >= 0.9995 else (1e3, "ms") if value >= 0.9995e-3 else (1e6, "µs")
     return f"{number(value * scale, 2 if figure == 'cpu' else 3)} {unit}"
 
@@ -61,12 +67,14 @@ class Row:
         first = f"**{self.figure(runs)}**" if runs.samples else self.figure(runs)
         # The rate and the percentiles of a failover say no more than its one figure.
         others = [] if self.load.mode == "failover" else [name for name in ("rate", "p50", "p99") if name != self.load.by]
+        if self.load.neighbour:
+            others = ["p50", "p99.9", "beside_bytes", "beside_rate"]
         details = [
-            f"{'' if name == 'rate' else name.replace('cpu', 'CPU') + ' '}{text}"
-            for name in [*others, "cpu"]
+            LABELS.get(name, f"{name} ") + text
+            for name in [*others, "cpu", "turn"]
             if (text := text_of(name, runs.median(name)))
         ]
-        prefix = f"{self.load.by} " if runs.samples and self.load.by in ("p50", "p99") else ""
+        prefix = f"{self.load.by} " if runs.samples and self.load.by.startswith("p") else ""
         return [prefix + first, ", ".join(details)]
 
     def markdown(self) -> str:
@@ -76,15 +84,15 @@ class Row:
         return line(self.label(), *cells, self.ratio_text())
 
 
-def head(nodes: int, other: str) -> str:
-    names = ["load", "Highwater", other, "ratio"] if nodes else ["load", "latency", "other figures"]
-    return f"### {GROUPS[nodes]}\n\n{line(*names)}\n{'|---' * len(names)}|"
+def head(section: str, other: str) -> str:
+    names = ["load", "Highwater", other, "ratio"] if section != NO_NODE else ["load", "latency", "other figures"]
+    return f"### {section}\n\n{line(*names)}\n{'|---' * len(names)}|"
 
 
 def shortfalls(rows: Sequence[Row], other: str, rounds: int) -> list[str]:
     """Returns a line for each contender of a load that has fewer results than rounds."""
     return [
-        f"- {GROUPS[row.load.nodes]}, {row.label()}: {name} finished {len(runs.samples)} of {rounds} runs"
+        f"- {row.load.section}, {row.label()}: {name} finished {len(runs.samples)} of {rounds} runs"
         + (f"; {runs.failures} failed." if runs.failures else " in the time allowed.")
         for row in rows
         for name, runs in [("Highwater", row.ours), (other, row.theirs)][: 2 if other and row.load.nodes else 1]
