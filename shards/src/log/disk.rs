@@ -163,6 +163,38 @@ impl fmt::Display for FileName {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OpNo(pub u64);
 
+/// Who waits for a [`DiskOp::Read`]. The operation's number carries it, so that a driver can choose how to read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Purpose {
+    /// The log's own work: recovery, truncation and compaction.
+    Background = 0,
+    /// The scrubber and repairs, which must see what is on the disk and not a cached copy.
+    Check = 1,
+    /// A replica that catches up or repairs itself. It reads each batch once.
+    Replica = 2,
+    /// A consumer. Others may read the same batches soon.
+    Consumer = 3,
+}
+
+impl OpNo {
+    /// Position of the two bits that hold the purpose. The bit above them marks the journal's operations.
+    const PURPOSE_AT: u32 = 61;
+
+    pub(crate) fn with_purpose(self, purpose: Purpose) -> Self {
+        assert!(self.0 >> Self::PURPOSE_AT == 0, "the number leaves room for a purpose");
+        Self(self.0 | (purpose as u64) << Self::PURPOSE_AT)
+    }
+
+    pub(crate) fn purpose(self) -> Purpose {
+        match self.0 >> Self::PURPOSE_AT {
+            1 => Purpose::Check,
+            2 => Purpose::Replica,
+            3 => Purpose::Consumer,
+            _ => Purpose::Background,
+        }
+    }
+}
+
 /// A disk operation that the log requests. It completes with exactly one [`DiskEvent`] that carries its number.
 #[derive(Clone, Debug)]
 pub enum DiskOp {

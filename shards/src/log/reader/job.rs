@@ -16,7 +16,7 @@
 
 use bytes::Bytes;
 
-use super::super::disk::SegmentName;
+use super::super::disk::{Purpose, SegmentName};
 use super::super::segment::SegmentMeta;
 use super::super::segment::format::{FRAME_PREFIX_BYTES, Seed};
 use super::super::segment::index::{INTERVAL_BYTES, IndexEntry};
@@ -52,7 +52,7 @@ pub(super) struct Known {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Goal {
-    Read { bytes_max: usize, first_whole: bool, is_urgent: bool },
+    Read { bytes_max: usize, first_whole: bool, is_urgent: bool, purpose: Purpose },
     Timestamp(i64),
 }
 
@@ -185,6 +185,13 @@ impl Job {
     /// Whether the job's disk reads are issued without delay, instead of yielding to writes.
     pub fn is_urgent(&self) -> bool {
         matches!(self.goal, Goal::Read { is_urgent: true, .. })
+    }
+
+    pub fn purpose(&self) -> Purpose {
+        match self.goal {
+            Goal::Read { purpose, .. } => purpose,
+            Goal::Timestamp(_) => Purpose::Consumer,
+        }
     }
 
     /// Gives the job the result of the disk read that it waited for.

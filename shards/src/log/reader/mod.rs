@@ -37,7 +37,7 @@ use self::pace::Pace;
 use self::turns::Turns;
 use self::windows::{Place, Windows};
 use super::Slot;
-use super::disk::{DiskError, DiskEvent, DiskOp, FileName, OpNo, SegmentName};
+use super::disk::{DiskError, DiskEvent, DiskOp, FileName, OpNo, Purpose, SegmentName};
 use super::segment::SegmentMeta;
 use super::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES, Index, IndexEntry};
 use crate::ids::{Map, Offset, PartitionId};
@@ -258,6 +258,7 @@ struct Fetch {
     is_ahead: bool,
     /// Whether this disk read has a lower priority than writes. This applies to large, non-urgent reads.
     is_bulk: bool,
+    purpose: Purpose,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -310,10 +311,15 @@ impl Reader {
 
     /// Begins a read. [`Self::poll_done`] returns its result, which may already be available after this call.
     pub fn read(&mut self, read: SegmentRead<'_>) {
+        self.read_for(Purpose::Consumer, read);
+    }
+
+    pub(super) fn read_for(&mut self, purpose: Purpose, read: SegmentRead<'_>) {
         let goal = Goal::Read {
             bytes_max: read.bytes_max,
             first_whole: read.first_whole,
             is_urgent: read.is_urgent,
+            purpose,
         };
         let who = (read.ticket, read.slot, read.partition);
         self.begin(Job::new(who, goal, read.from, read.below, read.segments));
@@ -401,7 +407,7 @@ impl Reader {
     pub fn poll_op(&mut self, now: Instant, number: impl FnOnce() -> OpNo) -> Option<DiskOp> {
         self.size_reads(now);
         let (fetch, file, position, len) = self.next_fetch(now)?;
-        let op = number();
+        let op = number().with_purpose(fetch.purpose);
         let before = self.in_flight.insert(op, fetch);
         assert!(before.is_none(), "each operation has its own number");
         self.ahead_in_flight += usize::from(fetch.is_ahead);
@@ -471,7 +477,7 @@ impl Reader {
     /// Runs an active read or search until it finishes or must wait for the disk.
     fn advance(&mut self, id: JobId) {
         let job = self.jobs.get_mut(&id).expect("the caller looked it up");
-        let is_urgent = job.is_urgent();
+        let who = (job.purpose(), job.is_urgent());
         match job.walk(&mut self.known) {
             Walk::Done(result) => {
                 let job = self.jobs.remove(&id).expect("it was there just now");
@@ -482,26 +488,21 @@ impl Reader {
                 // The window may still be queued to be fetched ahead, behind others. This
                 // requests it without that delay.
                 if let Some((serial, len)) = self.known.windows.wait(place, id) {
-                    self.ask(What::Window(place), serial, u64::from(len), is_urgent);
+                    self.ask(What::Window(place), serial, u64::from(len), who);
                 }
             }
             Walk::Window(place, len) => {
                 self.last_serial += 1;
                 let serial = self.last_serial;
                 self.known.windows.expect(place, serial, len, id);
-                self.ask(What::Window(place), serial, u64::from(len), is_urgent);
+                self.ask(What::Window(place), serial, u64::from(len), who);
             }
             Walk::Index(name) => {
                 let segment_bytes = job.segment_bytes(name);
                 self.last_serial += 1;
                 let serial = self.last_serial;
                 if self.known.indexes.wait(name, serial, id) {
-                    self.ask(
-                        What::Index(name, segment_bytes),
-                        serial,
-                        index_bytes_max(segment_bytes),
-                        is_urgent,
-                    );
+                    self.ask(What::Index(name, segment_bytes), serial, index_bytes_max(segment_bytes), who);
                 }
             }
         }
@@ -516,7 +517,13 @@ impl Reader {
             if self.known.windows.expect_ahead(place, serial, len) {
                 self.known.stats.ahead_reads += 1;
                 let is_bulk = len >= self.config.bulk_bytes_min && !job.is_urgent();
-                let fetch = Fetch { what: What::Window(place), serial, is_ahead: true, is_bulk };
+                let fetch = Fetch {
+                    what: What::Window(place),
+                    serial,
+                    is_ahead: true,
+                    is_bulk,
+                    purpose: job.purpose(),
+                };
                 let queue = if job.is_urgent() { &mut self.asked } else { &mut self.asked_ahead };
                 queue.push_back(fetch);
             }
@@ -613,10 +620,10 @@ impl Reader {
     }
 
     /// Queues a disk read that a request is waiting for. Large, non-urgent reads get a lower priority.
-    fn ask(&mut self, what: What, serial: u64, len: u64, is_urgent: bool) {
+    fn ask(&mut self, what: What, serial: u64, len: u64, (purpose, is_urgent): (Purpose, bool)) {
         let is_bulk = len >= u64::from(self.config.bulk_bytes_min) && !is_urgent;
         let queue = if is_bulk { &mut self.asked_bulk } else { &mut self.asked };
-        queue.push_back(Fetch { what, serial, is_ahead: false, is_bulk });
+        queue.push_back(Fetch { what, serial, is_ahead: false, is_bulk, purpose });
     }
 
     fn next_fetch(&mut self, now: Instant) -> Option<(Fetch, FileName, u64, u32)> {

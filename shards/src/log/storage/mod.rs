@@ -81,7 +81,7 @@ pub use api::{
 
 use super::FatalReason;
 use super::checkpoint::Damage;
-use super::disk::{DiskEvent, DiskOp, FileName, OpNo, SegmentName};
+use super::disk::{DiskEvent, DiskOp, FileName, OpNo, Purpose, SegmentName};
 use super::journal::{AppendRefused, Journal, Marker, OPS_FROM, Urgency};
 use super::reader::Reader;
 use super::{Lsn, Note, Slot};
@@ -699,7 +699,8 @@ impl Storage {
     }
 
     fn ask(&mut self, what: UnderWay, op: impl FnOnce(OpNo) -> DiskOp) {
-        let number = self.next_op();
+        let is_check = matches!(what, UnderWay::Scrub | UnderWay::Rewrite);
+        let number = self.next_op().with_purpose(if is_check { Purpose::Check } else { Purpose::Background });
         self.under_way.insert(number, what);
         self.ops.push_back(op(number));
     }

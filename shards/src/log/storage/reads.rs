@@ -8,7 +8,7 @@ use super::work::{Amend, Then, Work};
 use super::{Found, FoundBatch, ReadFault, ReadRequest, Storage, StorageEvent};
 use crate::ids::{Map, Offset};
 use crate::log::Slot;
-use crate::log::disk::DiskError;
+use crate::log::disk::{DiskError, Purpose};
 use crate::log::reader::{Done, ReadOutput, SegmentRead, TimestampRead};
 use crate::log::segment::SegmentMeta;
 use crate::time::Instant;
@@ -32,7 +32,7 @@ struct Pending {
 #[derive(Clone, Copy, Debug)]
 enum What {
     /// A read of batches, with the end offset of the part that comes from segments rather than from memory.
-    Read(ReadRequest, Offset),
+    Read(ReadRequest, Purpose, Offset),
     Find(Find),
 }
 
@@ -67,10 +67,29 @@ impl Storage {
     /// this `ticket`. All pending reads and searches must have different tickets.
     pub fn read(&mut self, now: Instant, slot: Slot, wanted: ReadRequest, ticket: u64) -> Found {
         self.now = now;
-        self.begin_read(slot, wanted, ticket, 0)
+        self.begin_read(slot, wanted, Purpose::Consumer, ticket, 0)
     }
 
-    fn begin_read(&mut self, slot: Slot, wanted: ReadRequest, ticket: u64, tries: u8) -> Found {
+    /// Like [`Self::read`], for a follower or a repair.
+    pub(crate) fn read_for_replica(
+        &mut self,
+        now: Instant,
+        slot: Slot,
+        wanted: ReadRequest,
+        ticket: u64,
+    ) -> Found {
+        self.now = now;
+        self.begin_read(slot, wanted, Purpose::Replica, ticket, 0)
+    }
+
+    fn begin_read(
+        &mut self,
+        slot: Slot,
+        wanted: ReadRequest,
+        purpose: Purpose,
+        ticket: u64,
+        tries: u8,
+    ) -> Found {
         let Some(log) = self.live(slot) else { return Found::Nothing };
         let below = wanted.below.min(log.end);
         if wanted.from >= below {
@@ -90,7 +109,7 @@ impl Storage {
             return if parts.is_empty() { Found::Nothing } else { Found::Memory(parts) };
         }
         let log = self.logs[slot.0 as usize].as_deref().expect("it was just found");
-        self.reader.read(SegmentRead {
+        let read = SegmentRead {
             ticket,
             slot,
             partition: log.partition,
@@ -100,10 +119,10 @@ impl Storage {
             first_whole: wanted.first_whole,
             is_urgent: wanted.is_urgent,
             segments: readable(log),
-        });
-        self.reads
-            .pending
-            .insert(ticket, Pending { slot, what: What::Read(wanted, below.min(tail_base)), tries });
+        };
+        self.reader.read_for(purpose, read);
+        let what = What::Read(wanted, purpose, below.min(tail_base));
+        self.reads.pending.insert(ticket, Pending { slot, what, tries });
         Found::Later
     }
 
@@ -189,8 +208,8 @@ impl Storage {
         while let Some(Done { ticket, result }) = self.reader.poll_done() {
             let pending = self.reads.pending.remove(&ticket).expect("each read ends once");
             match pending.what {
-                What::Read(wanted, searched) => {
-                    self.on_read_done(ticket, pending, (wanted, searched), result);
+                What::Read(wanted, purpose, searched) => {
+                    self.on_read_done(ticket, pending, (wanted, purpose, searched), result);
                 }
                 What::Find(find) => self.on_find_done(ticket, pending, find, result),
             }
@@ -201,7 +220,7 @@ impl Storage {
         &mut self,
         ticket: u64,
         pending: Pending,
-        (wanted, searched): (ReadRequest, Offset),
+        (wanted, purpose, searched): (ReadRequest, Purpose, Offset),
         result: Result<ReadOutput, ReadFault>,
     ) {
         let Pending { slot, tries, .. } = pending;
@@ -213,7 +232,7 @@ impl Storage {
                     && (stretch.next > wanted.from || (wanted.first_whole && searched > wanted.from)) =>
             {
                 let from = if stretch.next > wanted.from { stretch.next } else { searched };
-                match self.begin_read(slot, ReadRequest { from, ..wanted }, ticket, tries) {
+                match self.begin_read(slot, ReadRequest { from, ..wanted }, purpose, ticket, tries) {
                     Found::Later => return,
                     Found::Memory(parts) => Ok(parts),
                     Found::Nothing => Ok(Vec::new()),
@@ -221,7 +240,7 @@ impl Storage {
             }
             Ok(stretch) => Ok(stretch.batches),
             Err(ReadFault::Gone) if tries < TRIES_MAX && self.live(slot).is_some() => {
-                match self.begin_read(slot, wanted, ticket, tries + 1) {
+                match self.begin_read(slot, wanted, purpose, ticket, tries + 1) {
                     Found::Later => return,
                     Found::Memory(parts) => Ok(parts),
                     Found::Nothing => Ok(Vec::new()),

@@ -166,7 +166,7 @@ impl Replicas {
             first_whole: true,
             is_urgent: false,
         };
-        match self.storage.read(self.now, slot, wanted, self.reads.next_ticket()) {
+        match self.storage.read_for_replica(self.now, slot, wanted, self.reads.next_ticket()) {
             Found::Nothing => self.repair_reads.push_back((slot, why, Ok(Vec::new()))),
             Found::Memory(parts) => self.repair_reads.push_back((slot, why, Ok(parts))),
             Found::Later => self.reads.wait(Pending { slot, then: Then::Repair(why) }),

@@ -531,7 +531,7 @@ impl Replication {
                 is_urgent: sub.urgency.is_urgent(),
             };
             let slot = sub.slot;
-            match replicas.storage.read(self.now, slot, wanted, replicas.reads.next_ticket()) {
+            match replicas.storage.read_for_replica(self.now, slot, wanted, replicas.reads.next_ticket()) {
                 Found::Nothing => {}
                 Found::Memory(parts) => self.send_records(replicas, conn, handle, catches_up, parts),
                 Found::Later => {

@@ -45,8 +45,10 @@ pub(super) struct FileJob {
     path: CString,
     folder_made: bool,
     /// The flags for opening the file, normally `O_RDWR`. A segment that was created by hard-linking a journal file is
-    /// opened read-only. It also gets `O_DIRECT`, because the journal wrote it with direct I/O.
+    /// opened read-only.
     access: OFlags,
+    /// Whether the job reads past the page cache. It opens the file for itself, since `O_DIRECT` belongs to a descriptor.
+    is_direct: bool,
     /// Whether the path was unlinked before the open completed. If so, the descriptor may refer to the deleted file or
     /// to a new file at the same path.
     is_name_gone: bool,
@@ -56,11 +58,16 @@ pub(super) struct FileJob {
 
 impl FileJob {
     pub fn new(op: OpNo, file: FileName, act: Act, partitions: &mut Partitions) -> Self {
-        let fd = partitions.find(file);
+        let is_direct = matches!((&act, file), (Act::Read(read), FileName::Segment(_)) if read.is_direct());
+        let fd = if is_direct { None } else { partitions.find(file) };
         let path = if fd.is_some() { CString::default() } else { c_string(file.to_string()) };
         let stage = if fd.is_some() { Stage::Act } else { Stage::Open };
         let is_adopted = matches!(file, FileName::Segment(name) if name.is_adopted());
-        let access = if is_adopted { OFlags::RDONLY | direct_io() } else { OFlags::RDWR };
+        let access = match (is_direct, is_adopted) {
+            (true, _) => OFlags::RDONLY | direct_io(),
+            (false, true) => OFlags::RDONLY,
+            (false, false) => OFlags::RDWR,
+        };
         let mut job = Self {
             op,
             file,
@@ -70,6 +77,7 @@ impl FileJob {
             path,
             folder_made: false,
             access,
+            is_direct,
             is_name_gone: false,
             flush: None,
         };
@@ -185,7 +193,11 @@ impl FileJob {
                     let _ = rustix::fs::fadvise(&opened, 0, None, rustix::fs::Advice::Random);
                 }
                 let opened = Rc::new(opened);
-                let fd = if self.is_name_gone { opened } else { partitions.opened(self.file, opened) };
+                let fd = if self.is_name_gone || self.is_direct {
+                    opened
+                } else {
+                    partitions.opened(self.file, opened)
+                };
                 self.fd = Some(fd);
                 self.stage = Stage::Act;
                 self.begin_flush(partitions);

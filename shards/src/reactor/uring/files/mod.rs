@@ -20,6 +20,7 @@ mod journal;
 mod partitions;
 mod prepare;
 mod read;
+mod spare;
 mod starved;
 mod uncached;
 
@@ -80,6 +81,8 @@ enum Op {
     FlushAbove,
     /// Starts kernel writeback of a file range. Nothing waits for the result.
     WriteBack(partitions::WriteBack),
+    /// Drops a file from the page cache. Nothing waits for the result.
+    Uncache(Fd),
     /// Flushes a dirty segment or index before its eviction from the cache of open files. The close is a separate step.
     Leave(partitions::Flush),
     /// Closes the last descriptor of a file. If the file was removed, this frees its blocks, which takes a long time.
@@ -212,6 +215,10 @@ impl Files {
                 if let Err(error) = size_if_sole(&self.journal.dir, FileName::Journal(from)) {
                     return self.events.push(DiskEvent::Prepared { op, result: Err(error) });
                 }
+                // Consumers may have read the file as a segment. A direct write would have to drop their pages first.
+                if let Ok(fd) = self.journal_file(from) {
+                    self.submit(ring, Op::Uncache(fd));
+                }
                 self.submit(ring, Op::Dir(Box::new(DirJob::recycle(op, from, to))));
             }
             DiskOp::Write { op, file, position, parts, sync } => {
@@ -328,7 +335,7 @@ impl Files {
                 }
             },
             Op::Leave(_) => Some(checked(result).map(drop)),
-            Op::FlushAbove | Op::WriteBack(_) | Op::Close(_) => Some(Ok(())),
+            Op::FlushAbove | Op::WriteBack(_) | Op::Uncache(_) | Op::Close(_) => Some(Ok(())),
         };
         match outcome {
             Some(outcome) => {
@@ -383,6 +390,7 @@ impl Files {
             Op::Dir(job) => self.end_dir_job(ring, &job, outcome),
             Op::FlushAbove => self.on_flushed_above(ring, result),
             Op::WriteBack(back) => self.let_go(ring, back.fd),
+            Op::Uncache(fd) => self.let_go(ring, fd),
             Op::Leave(flush) => {
                 self.partitions.left(flush, outcome);
                 self.close_some(ring);
@@ -634,6 +642,9 @@ impl Op {
                 .offset(back.position)
                 .flags(libc::SYNC_FILE_RANGE_WRITE)
                 .build(),
+            Self::Uncache(fd) => {
+                opcode::Fadvise::new(types::Fd(fd.as_raw_fd()), 0, libc::POSIX_FADV_DONTNEED).build()
+            }
             Self::Leave(flush) => opcode::Fsync::new(types::Fd(flush.fd.as_raw_fd())).build(),
             Self::Close(fd) => opcode::Close::new(types::Fd(*fd)).build().flags(squeue::Flags::ASYNC),
         }

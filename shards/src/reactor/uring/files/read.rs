@@ -1,70 +1,25 @@
 //! Reads a byte range from a file. Each read fetches whole sectors into a private buffer, and returns only the
 //! requested bytes.
 //!
-//! Large reads ask the kernel not to keep their data in the page cache, because the log has its own cache. Their
-//! buffers are reused, because allocating a fresh page costs more than copying into it.
+//! The [`Purpose`] of a read decides how it uses the page cache:
+//!
+//! | purpose | takes from the cache | adds to it |
+//! |---|---|---|
+//! | a consumer | yes | yes |
+//! | a replica | yes | only if it is small |
+//! | background work | only if it is small | only if it is small |
+//! | a check | no | no |
 
-use std::cell::RefCell;
 use std::os::fd::RawFd;
 
 use bytes::Bytes;
 use io_uring::{opcode, squeue, types};
 
-use super::super::buffers::AlignedBuf;
 use super::super::ring::is_transient;
+use super::spare::Buffer;
 use super::uncached::{LARGE_BYTES_MIN, Uncached};
 use super::{TRANSFER_MAX, checked};
-use crate::log::disk::{DiskError, OpNo, SECTOR};
-
-/// The largest number of buffers that a thread keeps for reuse.
-const SPARE_MAX: usize = 64;
-
-thread_local! {
-    static SPARE: RefCell<Vec<AlignedBuf>> = const { RefCell::new(Vec::new()) };
-}
-
-/// The buffer of a read. When the buffer of a large read is dropped, its memory is kept for the next large read.
-struct Buffer(Option<AlignedBuf>);
-
-impl Buffer {
-    fn new(len: usize) -> Self {
-        if len < LARGE_BYTES_MIN {
-            return Self(Some(AlignedBuf::zeroed(len)));
-        }
-        let len = len.next_multiple_of(LARGE_BYTES_MIN);
-        let kept = SPARE.with_borrow_mut(|spare| {
-            let at = spare.iter().rposition(|buffer| buffer.len() == len)?;
-            Some(spare.swap_remove(at))
-        });
-        Self(Some(kept.unwrap_or_else(|| AlignedBuf::zeroed(len))))
-    }
-
-    fn get(&self) -> &AlignedBuf {
-        self.0.as_ref().expect("taken only when dropped")
-    }
-}
-
-impl AsRef<[u8]> for Buffer {
-    fn as_ref(&self) -> &[u8] {
-        self.get().as_slice()
-    }
-}
-
-impl Drop for Buffer {
-    fn drop(&mut self) {
-        let Some(buffer) = self.0.take().filter(|buffer| buffer.len() >= LARGE_BYTES_MIN) else {
-            return;
-        };
-        // The last buffers may be dropped after the thread has ended. These are not kept.
-        let _ = SPARE.try_with(|spare| {
-            let mut spare = spare.borrow_mut();
-            if spare.len() == SPARE_MAX {
-                spare.swap_remove(0);
-            }
-            spare.push(buffer);
-        });
-    }
-}
+use crate::log::disk::{DiskError, OpNo, Purpose, SECTOR};
 
 pub(super) struct Read {
     pub op: OpNo,
@@ -92,10 +47,19 @@ impl Read {
         Self { op, buffer: Buffer::new(room), room, position, done: 0, skip, len, uncached, flags: 0 }
     }
 
+    /// Whether the read must bypass the page cache, if its file is a segment.
+    pub fn is_direct(&self) -> bool {
+        match self.op.purpose() {
+            Purpose::Check => true,
+            Purpose::Background => self.room >= LARGE_BYTES_MIN,
+            Purpose::Replica | Purpose::Consumer => false,
+        }
+    }
+
     pub fn entry(&mut self, fd: RawFd) -> squeue::Entry {
-        let start = self.buffer.get().as_ptr().wrapping_add(self.done);
+        let start = self.buffer.as_ptr().wrapping_add(self.done);
         let len = u32::try_from(self.room - self.done).expect("a read is at most TRANSFER_MAX");
-        self.flags = self.uncached.flags(self.room);
+        self.flags = if self.op.purpose() == Purpose::Consumer { 0 } else { self.uncached.flags(self.room) };
         opcode::Read::new(types::Fd(fd), start, len)
             .offset(self.position + self.done as u64)
             .rw_flags(self.flags)

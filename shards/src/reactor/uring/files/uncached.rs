@@ -1,6 +1,6 @@
 //! Large writes and reads that leave nothing in the page cache (RWF_DONTCACHE).
 //!
-//! The log keeps the data of a large transfer in its own memory. A second copy in the page cache would cost the kernel
+//! The log keeps the data of a large write in its own memory. A second copy in the page cache would cost the kernel
 //! a fresh page for each page of data. On a loaded host, RWF_DONTCACHE sped up appends of 1 MiB batches to one log from
 //! 346 to 631 MB/s.
 //!
