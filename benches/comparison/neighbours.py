@@ -130,11 +130,23 @@ def scrubbing(scene: Scene) -> Iterator[None]:
 
 @contextlib.contextmanager
 def compacting(scene: Scene) -> Iterator[None]:
-    """Each key occurs twice, so a compaction reads the records twice and writes half of them."""
-    keys = scene.setting.scaled(int(COMPACTION_RATE * (scene.seconds + 1) / 1024 / 4))
-    settings = [f"--config={each}" for each in ("segment.bytes=8388608", *scene.brokers.durability("replicated"))]
-    scene.topic_command("create", scene.topic, "--partitions=1", *settings)
+    """Each key occurs twice, so a compaction reads the records twice and writes half of them.
+
+    Highwater counts the bytes of a compaction at its end, so the topic has several partitions.
+    """
+    keys = scene.setting.scaled(int(COMPACTION_RATE * (scene.seconds + 2) / 1024 / 4))
+    settings = [f"--config={each}" for each in ("segment.bytes=2097152", *scene.brokers.durability("replicated"))]
+    scene.topic_command("create", scene.topic, "--partitions=8", *settings)
     records = "".join(f"{key}:{'x' * 1024}\n" for key in range(keys)) * 2
+
+    def takes_a_record() -> bool:
+        # A new Kafka refuses the first requests for a producer id.
+        with contextlib.suppress(RunError):
+            scene.topic_command("produce", scene.topic, "--key-separator=:", text="key:value\n")
+            return True
+        return False
+
+    scene.wait_until(takes_a_record, "a producer id")
     scene.topic_command("produce", scene.topic, "--key-separator=:", text=records)
     scene.brokers.settle()
     before = scene.brokers.compacted_bytes()

@@ -172,7 +172,8 @@ def measure(setting: Setting, load: Load, contenders: Sequence[Brokers], reserve
             if Way.FRESH in load.ways:
                 with forgiven("deleting a topic"):
                     brokers.delete(topics.pop(at))
-            brokers.settle()
+            # Kafka needs long to remove hundreds of partitions.
+            brokers.settle(20 if load.neighbour is Neighbour.TOPICS else 1.5)
 
     for at, brokers in enumerate(contenders):
         # Loads of a fixed size and failovers take long, and spend their time in few requests. Long loads follow
