@@ -10,6 +10,7 @@
 //!
 //! `storage/adoption.rs` decides which files are adopted. This module does no I/O.
 
+mod chunks;
 mod layout;
 mod scan;
 mod views;

@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use super::layout::READ_BYTES_MAX;
 use crate::batch::BatchHeader;
-use crate::ids::Offset;
+use crate::ids::{Offset, PartitionId};
 use crate::log::disk::{SECTOR, SegmentName};
-use crate::log::journal::chunk::{Body, ChunkHeader, read_entries};
+use crate::log::journal::chunk::{Body, ChunkHeader, salvage_entries_of};
 
 /// A cursor over one partition's batches in a write-ahead log file. The cursor moves chunk by chunk. A *chunk* is the
 /// data of one disk write.
@@ -40,8 +40,14 @@ impl ChunkScan {
     /// Calls `found` for each batch of this segment in `window`, and skips batches of other partitions.
     /// - `window` holds the file's bytes from [`Self::position`] onwards.
     /// - `found` receives the file range of the write that stored the batch, the batch's header, and the batch.
-    pub fn scan(
+    pub fn scan(&mut self, window: Bytes, found: impl FnMut(Range<u64>, &BatchHeader, Bytes)) -> Stopped {
+        self.scan_checking(None, window, found)
+    }
+
+    /// Like [`Self::scan`]. If `only` names the segment's partition, the records of other partitions are not checked.
+    pub(super) fn scan_checking(
         &mut self,
+        only: Option<PartitionId>,
         mut window: Bytes,
         mut found: impl FnMut(Range<u64>, &BatchHeader, Bytes),
     ) -> Stopped {
@@ -54,7 +60,9 @@ impl ChunkScan {
                 return Stopped::Needs(header.len());
             }
             let chunk = window.split_to(header.len());
-            if !read_entries(&header, &chunk, &mut entries) {
+            if !salvage_entries_of(only, &header, &chunk, &mut entries)
+                || entries.iter().any(|entry| entry.body == Body::Damaged)
+            {
                 return Stopped::NoChunk;
             }
             let place = self.position..self.position + chunk.len() as u64;

@@ -4,6 +4,9 @@
 //! The data is converted on the fly, so that readers see a normal segment file and a normal index file. Converted data
 //! is cached. The cache never becomes stale, because adopted segments are immutable.
 //!
+//! The reader's windows take a shorter way (`chunks.rs`): they get the checked batches of one extent, without a
+//! conversion. If that extent is damaged, they too get converted data.
+//!
 //! One request may need several disk reads. These run one after another, and reuse the request's id.
 //!
 //! If a disk read hits damaged data, the rest of that read is returned as zeros. Every segment reader reports such
@@ -14,11 +17,13 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::chunks::{self, Chunks, Picked};
 use super::layout::{Extent, Layout};
 use super::scan::{ChunkScan, Stopped};
 use crate::batch;
 use crate::ids::Map;
-use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, OpNo, SegmentName};
+use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, OpNo, Purpose, SegmentName};
+use crate::log::reader::Content;
 use crate::log::segment::format::{Seed, SegmentHeader, put_frame_header};
 use crate::log::segment::scan::FIRST_FRAME;
 
@@ -44,6 +49,7 @@ pub(in crate::log) struct Views {
     /// segment. A sequential reader usually continues within the entry where its previous read ended.
     cached: VecDeque<(SegmentName, u64, Bytes)>,
     cached_bytes: usize,
+    chunks: Chunks,
 }
 
 #[derive(Debug)]
@@ -51,6 +57,8 @@ struct ViewRead {
     op: OpNo,
     name: SegmentName,
     is_index: bool,
+    /// Whether the reader waits for the result, and takes checked batches.
+    is_window: bool,
     /// Position of the next byte to read. It refers to the virtual segment file, not the file on disk. At most `end`.
     position: u64,
     end: u64,
@@ -71,12 +79,19 @@ enum Awaited {
         len: u32,
     },
     Extent(Arc<Layout>, Extent),
+    /// The rest of an extent for a window, behind the chunks that were cached.
+    Chunks(Arc<Layout>, Extent, Vec<Bytes>),
 }
 
 /// The next step of a read: issue a disk operation, or deliver the result.
 pub(in crate::log) enum Progress {
     Disk(DiskOp),
     Done(DiskEvent),
+    Checked(OpNo, Content),
+}
+
+fn len_of(runs: &[Bytes]) -> u64 {
+    runs.iter().map(|run| run.len() as u64).sum()
 }
 
 impl ViewRead {
@@ -100,11 +115,12 @@ impl Views {
     pub fn new(extent_bytes: u32, cached_bytes_max: usize) -> Self {
         Self {
             extent_bytes,
-            cached_bytes_max,
+            cached_bytes_max: cached_bytes_max / 4,
             reads: Map::default(),
             layouts: VecDeque::new(),
             cached: VecDeque::new(),
             cached_bytes: 0,
+            chunks: Chunks::new(cached_bytes_max / 4 * 3),
         }
     }
 
@@ -126,7 +142,8 @@ impl Views {
             return Progress::Disk(op);
         }
         let (is_index, end) = (matches!(file, FileName::Index(_)), position + u64::from(len));
-        let read = ViewRead { op: number, name, is_index, position, end, parts: Vec::new() };
+        let is_window = !is_index && matches!(number.purpose(), Purpose::Consumer | Purpose::Replica);
+        let read = ViewRead { op: number, name, is_index, is_window, position, end, parts: Vec::new() };
         match self.layouts.iter().rfind(|layout| layout.header.name == name) {
             Some(layout) => self.go_on(read, Arc::clone(layout)),
             None => self.ask(read, Awaited::Layout { len: LAYOUT_READ_BYTES }),
@@ -135,6 +152,7 @@ impl Views {
 
     /// Drops what is cached of a segment, so that the next read sees its files.
     pub fn forget(&mut self, name: SegmentName) {
+        self.chunks.forget(name);
         self.cached.retain(|(cached, ..)| *cached != name);
         self.cached_bytes = self.cached.iter().map(|(.., frames)| frames.len()).sum();
     }
@@ -151,6 +169,9 @@ impl Views {
             (Some((read, Awaited::Extent(layout, extent))), Ok(chunks)) => {
                 self.on_extent(read, layout, &extent, chunks)
             }
+            (Some((read, Awaited::Chunks(layout, extent, runs))), Ok(rest)) => {
+                self.on_chunks(read, layout, &extent, runs, rest)
+            }
             (_, result) => Progress::Done(DiskEvent::Read { op, result }),
         }
     }
@@ -163,6 +184,14 @@ impl Views {
             Awaited::Extent(_, Extent { in_file, .. }) => {
                 let len = u32::try_from(in_file.end - in_file.start).expect("an extent fits one read");
                 (FileName::Segment(name), in_file.start, len)
+            }
+            Awaited::Chunks(_, Extent { in_file, .. }, runs) => {
+                let start = in_file.start + len_of(runs);
+                (
+                    FileName::Segment(name),
+                    start,
+                    u32::try_from(in_file.end - start).expect("an extent fits one read"),
+                )
             }
         };
         self.reads.insert(op, (read, awaited));
@@ -253,6 +282,34 @@ impl Views {
         self.go_on(read, layout)
     }
 
+    /// Ends a window whose extent consists of the cached `runs` and `rest`, which comes from the disk.
+    fn on_chunks(
+        &mut self,
+        mut read: ViewRead,
+        layout: Arc<Layout>,
+        extent: &Extent,
+        mut runs: Vec<Bytes>,
+        rest: Bytes,
+    ) -> Progress {
+        let (rest_at, is_all_read) = (extent.in_file.start + len_of(&runs), runs.is_empty());
+        runs.extend(Some(rest.clone()).filter(|rest| !rest.is_empty()));
+        let Some(Picked { content, is_copy }) =
+            chunks::pick(read.name, extent, &runs, read.position..read.end)
+        else {
+            read.is_window = false;
+            self.chunks.forget(read.name);
+            return if is_all_read {
+                self.on_extent(read, layout, extent, rest)
+            } else {
+                self.go_on(read, layout)
+            };
+        };
+        if is_copy && !rest.is_empty() {
+            self.chunks.keep(read.name, rest_at, rest);
+        }
+        Progress::Checked(read.op, content)
+    }
+
     /// Continues the request with cached data. Returns the finished result, or the next disk read if data is missing.
     fn go_on(&mut self, mut read: ViewRead, layout: Arc<Layout>) -> Progress {
         if read.is_index {
@@ -260,6 +317,7 @@ impl Views {
             return read.finish();
         }
         if read.position < FIRST_FRAME {
+            read.is_window = false;
             read.take(0, &Bytes::copy_from_slice(&layout.header.to_bytes()));
         }
         while read.position < read.end {
@@ -269,6 +327,13 @@ impl Views {
                 self.layouts.retain(|layout| layout.header.name != read.name);
                 break;
             };
+            if read.is_window {
+                let runs = self.chunks.find(read.name, extent.in_file.clone());
+                if extent.in_file.start + len_of(&runs) < extent.in_file.end {
+                    return self.ask(read, Awaited::Chunks(layout, extent, runs));
+                }
+                return self.on_chunks(read, layout, &extent, runs, Bytes::new());
+            }
             let holds = |(name, start, frames): &&(SegmentName, u64, Bytes)| {
                 *name == read.name && (*start..start + frames.len() as u64).contains(&read.position)
             };

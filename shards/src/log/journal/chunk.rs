@@ -337,6 +337,16 @@ pub(in crate::log) fn read_entries(header: &ChunkHeader, chunk: &[u8], entries: 
 
 /// Like [`read_entries`], but accepts a chunk in which only the records of batches are damaged.
 pub(in crate::log) fn salvage_entries(header: &ChunkHeader, chunk: &[u8], entries: &mut Vec<Entry>) -> bool {
+    salvage_entries_of(None, header, chunk, entries)
+}
+
+/// Like [`salvage_entries`]. If `only` names a partition, the records of all others are not checked.
+pub(in crate::log) fn salvage_entries_of(
+    only: Option<PartitionId>,
+    header: &ChunkHeader,
+    chunk: &[u8],
+    entries: &mut Vec<Entry>,
+) -> bool {
     entries.clear();
     let payload_len = header.payload_len as usize;
     let Some(payload) = chunk.get(CHUNK_HEADER_BYTES..CHUNK_HEADER_BYTES + payload_len) else {
@@ -345,7 +355,7 @@ pub(in crate::log) fn salvage_entries(header: &ChunkHeader, chunk: &[u8], entrie
     let mut crc = ChunkHeader::seed(header.incarnation, header.sequence);
     let mut at = 0;
     while at < payload_len {
-        let Some((entry, len)) = read_entry(&payload[at..], CHUNK_HEADER_BYTES + at, &mut crc) else {
+        let Some((entry, len)) = read_entry(&payload[at..], CHUNK_HEADER_BYTES + at, &mut crc, only) else {
             return false;
         };
         entries.push(entry);
@@ -356,7 +366,7 @@ pub(in crate::log) fn salvage_entries(header: &ChunkHeader, chunk: &[u8], entrie
 
 /// Parses the entry at the start of `bytes`. Returns `(entry, length in bytes)`, or `None` if the entry is damaged.
 /// `at` is the entry's position in its chunk. `crc` holds the previous entry's CRC, and is updated to this entry's CRC.
-fn read_entry(bytes: &[u8], at: usize, crc: &mut u32) -> Option<(Entry, usize)> {
+fn read_entry(bytes: &[u8], at: usize, crc: &mut u32, only: Option<PartitionId>) -> Option<(Entry, usize)> {
     let h: &[u8; ENTRY_HEADER_BYTES] = bytes.first_chunk()?;
     let word = |at: usize| u32::from_be_bytes(h[at..at + 4].try_into().expect("four bytes"));
     let (stored, kind, len) = (word(0), h[4], word(8) as usize);
@@ -370,9 +380,14 @@ fn read_entry(bytes: &[u8], at: usize, crc: &mut u32) -> Option<(Entry, usize)> 
         return None;
     }
     let body = bytes[ENTRY_HEADER_BYTES..].get(..len)?;
+    let partition = PartitionId {
+        topic: TopicId::from_bytes(h[16..].try_into().expect("sixteen bytes")),
+        index: PartitionIndex(word(12)),
+    };
+    let is_whole = || only.is_some_and(|only| only != partition) || batch::check_crc(body);
     let body = match kind {
         KIND_BATCH => match batch::parse_header(body) {
-            Ok(header) if header.len as usize == len && header.base().is_some() && batch::check_crc(body) => {
+            Ok(header) if header.len as usize == len && header.base().is_some() && is_whole() => {
                 Body::Batch { header, at: at + ENTRY_HEADER_BYTES }
             }
             _ => Body::Damaged,
@@ -389,10 +404,6 @@ fn read_entry(bytes: &[u8], at: usize, crc: &mut u32) -> Option<(Entry, usize)> 
                 _ => return None,
             })
         }
-    };
-    let partition = PartitionId {
-        topic: TopicId::from_bytes(h[16..].try_into().expect("sixteen bytes")),
-        index: PartitionIndex(word(12)),
     };
     Some((Entry { partition, body }, ENTRY_HEADER_BYTES + len))
 }

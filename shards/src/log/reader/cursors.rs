@@ -11,10 +11,18 @@ const PER_LOG_MAX: usize = 16;
 /// Maximum number of cursors across all logs.
 const ALL_MAX: usize = 8192;
 
+/// Where the next batch lies in its segment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Spot {
+    pub position: u64,
+    /// Length of the batch, or 0 if it is not known.
+    pub batch_bytes: u32,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Cursor {
     name: SegmentName,
-    position: u64,
+    spot: Spot,
     used: u64,
 }
 
@@ -28,8 +36,8 @@ pub(super) struct Cursors {
 
 impl Cursors {
     /// Remembers that a read ended at the offset `next`, and that the next batch is at
-    /// `position` in the segment `name`.
-    pub fn put(&mut self, next: Offset, name: SegmentName, position: u64) {
+    /// `spot` in the segment `name`.
+    pub fn put(&mut self, next: Offset, name: SegmentName, spot: Spot) {
         let key = (name.partition, next);
         self.remove(key);
         let log = self.all.range((name.partition, Offset(0))..=(name.partition, Offset(u64::MAX)));
@@ -44,13 +52,13 @@ impl Cursors {
             self.remove(key);
         }
         self.uses += 1;
-        self.all.insert(key, Cursor { name, position, used: self.uses });
+        self.all.insert(key, Cursor { name, spot, used: self.uses });
         self.by_use.insert(self.uses, key);
     }
 
     /// If an earlier read of the segment `name` ended at the offset `next`, returns the file position of the next
     /// batch.
-    pub fn find(&mut self, next: Offset, name: SegmentName) -> Option<u64> {
+    pub fn find(&mut self, next: Offset, name: SegmentName) -> Option<Spot> {
         let cursor = self.all.get_mut(&(name.partition, next))?;
         if cursor.name != name {
             return None;
@@ -59,7 +67,7 @@ impl Cursors {
         self.uses += 1;
         cursor.used = self.uses;
         self.by_use.insert(self.uses, (name.partition, next));
-        Some(cursor.position)
+        Some(cursor.spot)
     }
 
     /// Whether an earlier read of the partition ended at the offset `next`.
@@ -69,7 +77,7 @@ impl Cursors {
 
     /// Drops the cursors that point at or past `position` in the segment `name`.
     pub fn forget(&mut self, name: SegmentName, position: u64) {
-        self.forget_where(name.partition, |c| c.name == name && c.position >= position);
+        self.forget_where(name.partition, |c| c.name == name && c.spot.position >= position);
     }
 
     pub fn forget_log(&mut self, partition: PartitionId) {
@@ -107,18 +115,22 @@ mod tests {
         SegmentName { partition, base: Offset(0), generation: 0 }
     }
 
+    fn at(position: u64) -> Spot {
+        Spot { position, batch_bytes: 0 }
+    }
+
     #[test]
     fn the_cursor_used_longest_ago_makes_room_within_its_log() {
         let mut cursors = Cursors::default();
         for i in 0..PER_LOG_MAX as u64 {
-            cursors.put(Offset(i), name(1), 100 + i);
+            cursors.put(Offset(i), name(1), at(100 + i));
         }
-        cursors.put(Offset(9), name(2), 7);
-        assert_eq!(cursors.find(Offset(0), name(1)), Some(100));
-        cursors.put(Offset(77), name(1), 177);
+        cursors.put(Offset(9), name(2), at(7));
+        assert_eq!(cursors.find(Offset(0), name(1)), Some(at(100)));
+        cursors.put(Offset(77), name(1), at(177));
         assert_eq!(cursors.find(Offset(1), name(1)), None);
-        assert_eq!(cursors.find(Offset(0), name(1)), Some(100));
-        assert_eq!(cursors.find(Offset(9), name(2)), Some(7));
+        assert_eq!(cursors.find(Offset(0), name(1)), Some(at(100)));
+        assert_eq!(cursors.find(Offset(9), name(2)), Some(at(7)));
         assert_eq!(cursors.find(Offset(77), name(2)), None);
         cursors.forget(name(1), 110);
         assert_eq!(cursors.len(), 1 + 9, "positions 100 and 102 to 109 of the one, one of the other");
@@ -130,10 +142,10 @@ mod tests {
     fn cursors_of_many_logs_are_bounded() {
         let mut cursors = Cursors::default();
         for i in 0..ALL_MAX as u32 + 100 {
-            cursors.put(Offset(1), name(i), 64);
+            cursors.put(Offset(1), name(i), at(64));
         }
         assert_eq!(cursors.len(), ALL_MAX);
         assert_eq!(cursors.find(Offset(1), name(99)), None);
-        assert_eq!(cursors.find(Offset(1), name(100)), Some(64));
+        assert_eq!(cursors.find(Offset(1), name(100)), Some(at(64)));
     }
 }

@@ -80,6 +80,13 @@ impl Indexes {
         }
     }
 
+    /// Registers the load of an index that no job waits for. Returns `false` if the index is there or on its way.
+    pub fn expect(&mut self, name: SegmentName, serial: u64) -> bool {
+        let is_new = !self.all.contains_key(&name);
+        self.all.entry(name).or_insert(State::Loading { serial, waiters: Vec::new() });
+        is_new
+    }
+
     /// Whether this segment's index is being loaded by the disk read with serial number `wanted`. Returns `false` for
     /// an abandoned read.
     pub fn is_loading(&self, name: SegmentName, wanted: u64) -> bool {

@@ -14,14 +14,18 @@
 //!
 //! The offset ranges of consecutive frames must not overlap. Gaps are allowed only in a compacted segment.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::super::disk::{Purpose, SegmentName};
 use super::super::segment::SegmentMeta;
 use super::super::segment::format::{FRAME_PREFIX_BYTES, Seed};
 use super::super::segment::index::{INTERVAL_BYTES, IndexEntry};
-use super::super::segment::scan::{BadFrame, Check, FIRST_FRAME, Frame, Scanned, Scanner};
-use super::cursors::Cursors;
+use super::super::segment::scan::{BadFrame, FIRST_FRAME, Frame, Scanned};
+use super::ahead::{self, Plan};
+use super::content::{BATCHES_MAX, Content};
+use super::cursors::{Cursors, Spot};
 use super::indexes::Indexes;
 use super::windows::{Found, Place, Windows};
 use super::{ReadFault, ReadOutput, ReaderStats};
@@ -33,9 +37,6 @@ use crate::log::Slot;
 pub(super) const SEGMENTS_MAX: usize = 4;
 /// A segment up to this size is scanned from its start, and its index is not loaded.
 const UNINDEXED_BYTES_MAX: u64 = 2 * INTERVAL_BYTES;
-/// Minimum size of a prefetch, in bytes. A smaller remainder of a segment is not prefetched, because the segment may
-/// still grow and allow one larger read.
-const AHEAD_BYTES_MIN: u64 = INTERVAL_BYTES;
 
 /// State shared by all jobs of a reader: disk read sizes, cached file data, indexes, cursors and counters.
 #[derive(Debug)]
@@ -47,6 +48,8 @@ pub(super) struct Known {
     pub windows: Windows,
     pub indexes: Indexes,
     pub cursors: Cursors,
+    /// Segments in which a read has found damage. They are read past the page cache, which may hold a bad copy.
+    pub suspects: BTreeSet<SegmentName>,
     pub stats: ReaderStats,
 }
 
@@ -95,6 +98,8 @@ pub(super) struct Job {
     is_long: bool,
     /// The read buffer that was scanned last.
     held: Option<Held>,
+    /// Length of the batch at `position`, if it is known not to fit; otherwise 0.
+    unfit_bytes: u32,
     batches: Vec<Bytes>,
     bytes: usize,
     next: Offset,
@@ -103,7 +108,7 @@ pub(super) struct Job {
 #[derive(Clone, Debug)]
 struct Held {
     place: Place,
-    bytes: Bytes,
+    content: Content,
     /// Whether the disk read hit the end of the file and returned fewer bytes than requested.
     is_short: bool,
 }
@@ -163,6 +168,7 @@ impl Job {
             is_sequential: false,
             is_long: false,
             held: None,
+            unfit_bytes: 0,
             batches: Vec::new(),
             bytes: 0,
             next: from,
@@ -195,8 +201,8 @@ impl Job {
     }
 
     /// Gives the job the result of the disk read that it waited for.
-    pub fn take(&mut self, place: Place, bytes: Bytes, is_short: bool) {
-        self.held = Some(Held { place, bytes, is_short });
+    pub fn take(&mut self, place: Place, content: Content, is_short: bool) {
+        self.held = Some(Held { place, content, is_short });
     }
 
     /// Releases the job's read buffer while the job is queued.
@@ -223,7 +229,7 @@ impl Job {
                 },
             };
             self.position = Some(position);
-            if self.is_through() {
+            if self.is_through() || self.unfit_bytes > 0 {
                 return self.done(known);
             }
             if position >= segment.bytes {
@@ -258,48 +264,29 @@ impl Job {
                     known.windows.spend(held.place);
                     self.is_long = true;
                 }
-                Next::End => return self.done(known),
+                Next::End => {
+                    // The next read finds a batch that this window cuts off in the next window.
+                    let (start, end) = (held.place.1, held.place.1 + held.content.len() as u64);
+                    if self.position.is_some_and(|at| at > start && at + u64::from(self.unfit_bytes) >= end) {
+                        known.windows.spend(held.place);
+                    }
+                    return self.done(known);
+                }
                 Next::Damaged(position, bad) => return self.damaged(known, &segment, position, bad),
             }
         }
     }
 
-    /// Returns the file range to prefetch for the next read, if this job is a sequential read.
-    pub fn ahead(&self, known: &mut Known) -> Option<(Place, u32)> {
-        let Goal::Read { bytes_max, .. } = self.goal else { return None };
+    /// Returns what to prefetch for the next reads, if this job is a sequential read.
+    pub fn ahead(&self, known: &mut Known) -> Plan {
         if !self.is_sequential || self.bytes == 0 || self.next >= self.below {
-            return None;
+            return Plan::default();
         }
-        let segment = self.segments.get(self.at)?;
-        let mut place = (self.name(segment), self.position.unwrap_or(FIRST_FRAME));
-        let mut end = segment.bytes;
-        let mut through = None;
-        if let Some(held) = self.held.as_ref().filter(|h| h.place.0 == place.0 && h.place.1 <= place.1) {
-            let skipped = usize::try_from(place.1 - held.place.1).unwrap_or(usize::MAX);
-            let rest = held.bytes.get(skipped..).unwrap_or_default();
-            // The next read will be served from this window.
-            if rest.len() > bytes_max {
-                return None;
-            }
-            let boundary = last_boundary(Seed::of_segment(&place.0), rest, place.1, end);
-            if boundary == place.1 {
-                known.windows.spend(held.place);
-            }
-            through = Some(held.place);
-            place.1 = boundary;
-        }
-        if place.1 >= end {
-            let segment = self.segments.get(self.at + 1)?;
-            place = (self.name(segment), FIRST_FRAME);
-            end = segment.bytes;
-        }
-        let left = end.saturating_sub(place.1);
-        let read_bytes = u64::from(self.read_bytes(known));
-        if left < AHEAD_BYTES_MIN.min(read_bytes) || known.windows.has(place, through) {
-            return None;
-        }
-        let len = read_bytes.min(left);
-        Some((place, u32::try_from(len).expect("no more than a window")))
+        let mut position = self.position;
+        let rest = self.segments.iter().skip(self.at);
+        let rest =
+            rest.map(|segment| ((self.name(segment), position.take().unwrap_or(FIRST_FRAME)), segment.bytes));
+        ahead::plan(known, rest, self.read_bytes(known))
     }
 
     /// Returns the position at which to begin reading in a segment, or `None` if the segment's
@@ -310,7 +297,9 @@ impl Job {
         self.hint = None;
         self.need = FRAME_PREFIX_BYTES;
         if matches!(self.goal, Goal::Read { .. }) && self.from > segment.base {
-            if let Some(position) = known.cursors.find(self.from, name) {
+            if let Some(Spot { position, batch_bytes }) = known.cursors.find(self.from, name) {
+                // A fetch of many partitions asks most of them with the little room that is left.
+                self.unfit_bytes = if self.fits(batch_bytes) { 0 } else { batch_bytes };
                 known.stats.cursor_hits += 1;
                 self.is_sequential = true;
                 self.end_before = Some(self.from);
@@ -378,14 +367,14 @@ impl Job {
         if let Some(held) = &self.held
             && held.place.0 == place.0
             && held.place.1 <= place.1
-            && held.place.1 + held.bytes.len() as u64 >= place.1 + need as u64
+            && held.place.1 + held.content.len() as u64 >= place.1 + need as u64
         {
             return Ok(held.clone());
         }
         match known.windows.find(place, need) {
-            Found::Here(begins_at, bytes) => {
+            Found::Here(begins_at, content) => {
                 known.stats.window_hits += 1;
-                let held = Held { place: (place.0, begins_at), bytes, is_short: false };
+                let held = Held { place: (place.0, begins_at), content, is_short: false };
                 self.held = Some(held.clone());
                 Ok(held)
             }
@@ -400,7 +389,7 @@ impl Job {
 
     /// Returns the size of the next disk read, in bytes.
     fn window_len(&self, known: &Known) -> u32 {
-        if self.is_sequential || self.is_long {
+        if self.is_long && !self.is_sequential {
             return self.read_bytes(known);
         }
         // The position from the index may lie this far before the first match.
@@ -408,7 +397,8 @@ impl Job {
             Goal::Read { bytes_max, .. } => (bytes_max as u64).saturating_add(INTERVAL_BYTES),
             Goal::Timestamp(_) => 2 * INTERVAL_BYTES,
         };
-        u32::try_from(wanted).unwrap_or(u32::MAX).min(self.read_bytes(known))
+        let least = if self.is_sequential { ahead::window_bytes(known, self.read_bytes(known)) } else { 0 };
+        u32::try_from(wanted.max(least)).unwrap_or(u32::MAX).min(self.read_bytes(known))
     }
 
     /// Whether the job looks for a frame behind the bad bytes at `position`. The index leads past longer damage.
@@ -423,15 +413,12 @@ impl Job {
 
     fn scan(&mut self, known: &mut Known, segment: &SegmentMeta, position: u64, held: &Held) -> Next {
         let name = self.name(segment);
-        let skipped = usize::try_from(position - held.place.1).expect("the window holds the position");
-        let window = held.bytes.slice(skipped..);
-        let mut scanner =
-            Scanner::new(Seed::of_segment(&name), Check::Headers, &window, position, segment.bytes);
+        let mut scanner = held.content.frames(Seed::of_segment(&name), held.place.1, position..segment.bytes);
         loop {
             let position = scanner.position();
             self.position = Some(position);
             self.need = FRAME_PREFIX_BYTES;
-            if self.is_through() {
+            if self.is_through() || self.batches.len() == BATCHES_MAX {
                 return Next::End;
             }
             let frame = match scanner.scan() {
@@ -468,7 +455,7 @@ impl Job {
             {
                 return Next::Damaged(position, BadFrame::Offset { expected, found: frame.base });
             }
-            let Some(max_timestamp_ms) = self.max_timestamp_ms(segment, &frame, &window) else {
+            let Some(max_timestamp_ms) = self.max_timestamp_ms(segment, &frame, &scanner.window) else {
                 return self.need_whole(&frame);
             };
             let is_before =
@@ -479,24 +466,25 @@ impl Job {
                 self.end_before = Some(frame.end());
                 continue;
             }
-            if frame.end() > self.below || !self.fits(&frame) {
+            if frame.end() > self.below || !self.fits(frame.header.len) {
+                self.unfit_bytes = if frame.end() > self.below { 0 } else { frame.header.len };
                 if frame.base >= self.below && self.batches.is_empty() {
                     // Compaction left a gap up to `below`, and memory may hold what follows.
                     self.next = self.next.max(self.below);
                 }
                 return Next::End;
             }
-            if !frame.is_within(&window) {
+            if !frame.is_within(&scanner.window) {
                 return self.need_whole(&frame);
             }
-            if let Err(bad) = frame.check_records(&window) {
+            if let Err(bad) = scanner.check_records(&frame) {
                 return Next::Damaged(position, bad);
             }
             self.end_before = Some(frame.end());
             self.next = frame.end();
             self.position = Some(frame.end_position());
             self.bytes += frame.batch.len();
-            self.batches.push(window.slice(frame.batch));
+            self.batches.push(scanner.window.slice(frame.batch));
             if matches!(self.goal, Goal::Timestamp(_)) {
                 return Next::End;
             }
@@ -527,10 +515,10 @@ impl Job {
         }
     }
 
-    fn fits(&self, frame: &Frame) -> bool {
+    fn fits(&self, batch_bytes: u32) -> bool {
         match self.goal {
             Goal::Read { bytes_max, first_whole, .. } => {
-                self.bytes.saturating_add(frame.header.len as usize) <= bytes_max
+                self.bytes.saturating_add(batch_bytes as usize) <= bytes_max
                     || (first_whole && self.batches.is_empty())
             }
             Goal::Timestamp(_) => true,
@@ -579,10 +567,12 @@ impl Job {
     }
 
     fn done(&mut self, known: &mut Known) -> Walk {
-        if let (Some(segment), Goal::Read { .. }, false) =
-            (self.segments.get(self.at), self.goal, self.batches.is_empty())
+        let is_at_next =
+            !self.batches.is_empty() || (self.unfit_bytes > 0 && self.end_before == Some(self.next));
+        if let (Some(segment), Goal::Read { .. }, true) = (self.segments.get(self.at), self.goal, is_at_next)
         {
-            known.cursors.put(self.next, self.name(segment), self.position.unwrap_or(FIRST_FRAME));
+            let spot = Spot { position: self.position.unwrap_or(FIRST_FRAME), batch_bytes: self.unfit_bytes };
+            known.cursors.put(self.next, self.name(segment), spot);
         }
         known.stats.bytes += self.bytes as u64;
         Walk::Done(Ok(ReadOutput { batches: std::mem::take(&mut self.batches), next: self.next }))
@@ -598,23 +588,10 @@ impl Job {
         }
         known.stats.damaged_batches += 1;
         let (partition, file) = (self.partition, self.name(segment));
+        known.windows.drop_arrived(file);
+        known.suspects.insert(file);
         let offset = self.end_before.unwrap_or(segment.base);
         tracing::error!(%partition, %offset, file = %format_args!("{file}.log"), position, %reason, "damaged batch in a segment");
         Walk::Done(Err(ReadFault::Damaged { partition, offset, file, position }))
-    }
-}
-
-/// Returns the file position at which the complete, valid batches at the front of a buffer end.
-///
-/// The buffer `window` starts at file position `position`. `end` is the size of the segment.
-fn last_boundary(seed: Seed, window: &[u8], position: u64, end: u64) -> u64 {
-    let mut scanner = Scanner::new(seed, Check::Headers, window, position, end);
-    loop {
-        let position = scanner.position();
-        match scanner.scan() {
-            Scanned::Frame(frame) if frame.is_within(window) => {}
-            Scanned::End => return end,
-            Scanned::Frame(_) | Scanned::Incomplete { .. } | Scanned::Bad(_) => return position,
-        }
     }
 }

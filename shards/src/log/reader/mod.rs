@@ -5,14 +5,16 @@
 //! *windows* of up to a MiB and checks each *frame* (a batch with its length and CRC). The returned batches share the
 //! memory of the windows.
 //!
-//! When a consumer reads sequentially, its next window is prefetched. Large disk reads that are not urgent yield to
-//! writes (`pace.rs`). Small and urgent disk reads have their own queue, so they are not held up. Each queue is served
+//! When a consumer reads sequentially, its next windows are prefetched (`ahead.rs`), about one in each turn of the
+//! shard's loop. Large disk reads that are not urgent yield to writes (`pace.rs`). Small and urgent disk reads have their own queue, so they are not held up. Each queue is served
 //! in FIFO order.
 //!
 //! The reader never writes. It never returns a batch that has a bad checksum, or whose part of the file was removed or
 //! truncated. Cached windows and indexes stay within their memory budgets, except that a single index may exceed the
 //! index budget.
 
+mod ahead;
+mod content;
 mod cursors;
 mod indexes;
 mod job;
@@ -22,7 +24,7 @@ mod tests;
 mod turns;
 mod windows;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -30,6 +32,7 @@ use bytes::Bytes;
 
 #[doc(hidden)]
 pub use self::ReadOutput as Stretch;
+pub(super) use self::content::Content;
 use self::cursors::Cursors;
 use self::indexes::Indexes;
 use self::job::{Goal, Job, Known, Walk};
@@ -39,9 +42,17 @@ use self::windows::{Place, Windows};
 use super::Slot;
 use super::disk::{DiskError, DiskEvent, DiskOp, FileName, OpNo, Purpose, SegmentName};
 use super::segment::SegmentMeta;
+use super::segment::format::Seed;
 use super::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES, Index, IndexEntry};
 use crate::ids::{Map, Offset, PartitionId};
 use crate::time::Instant;
+
+/// No further disk read is issued in a turn of the shard's loop that has issued this many bytes. The kernel copies
+/// cached bytes within the turn, and the next turn checks them.
+const TURN_BYTES: u32 = 512 * 1024;
+/// An index that is loaded only to prefetch is paid for by reading this many times its size. That bounds the waste
+/// when the indexes of all logs that are read do not fit into memory.
+const INDEX_PRICE: u64 = 16;
 
 /// Identifies a [`Job`], which is a read or search in progress. Ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -59,7 +70,7 @@ pub struct ReaderConfig {
     pub bulk_bytes_min: u32,
     /// Maximum pause between two bulk reads (large disk reads that yield to writes).
     pub bulk_pause_max: Duration,
-    /// Memory budget for cached and prefetched segment data, in bytes. One log gets up to an eighth of it. 0 disables
+    /// Memory budget for cached and prefetched segment data, in bytes. One log gets up to half of it. 0 disables
     /// caching and prefetching.
     pub ahead_bytes_max: usize,
     /// Memory budget for indexes, in bytes.
@@ -246,6 +257,10 @@ pub struct Reader {
     /// The disk reads in flight, at most `reads_in_flight_max`.
     in_flight: Map<OpNo, Fetch>,
     ahead_in_flight: usize,
+    /// The time of the current turn, and the bytes of the disk reads that were issued in it.
+    turn: (Instant, u32),
+    /// The value of `stats.disk_bytes` from which on another index may be loaded ahead.
+    indexes_paid_at: u64,
     last_serial: u64,
     done: VecDeque<Done>,
 }
@@ -266,6 +281,13 @@ enum What {
     Window(Place),
     /// A segment's index file. The `u64` is the size of the segment, in bytes.
     Index(SegmentName, u64),
+}
+
+/// The result of a disk read.
+enum Arrived<'a> {
+    Bytes(&'a Bytes),
+    /// Batches of an adopted segment, which may be fewer than were asked for.
+    Checked(Content),
 }
 
 /// Returns a key range that covers all segment names of the partition.
@@ -292,6 +314,7 @@ impl Reader {
                 windows: Windows::new(config.ahead_bytes_max, config.read_bytes as usize),
                 indexes: Indexes::new(config.index_bytes_max),
                 cursors: Cursors::default(),
+                suspects: BTreeSet::new(),
                 stats: ReaderStats::default(),
             },
             jobs: BTreeMap::new(),
@@ -304,6 +327,8 @@ impl Reader {
             asked_ahead: VecDeque::new(),
             in_flight: Map::default(),
             ahead_in_flight: 0,
+            turn: (Instant::ZERO, 0),
+            indexes_paid_at: 0,
             last_serial: 0,
             done: VecDeque::new(),
         }
@@ -353,6 +378,7 @@ impl Reader {
         self.end_where(|job| job.needs(name));
         self.known.windows.forget(name, 0);
         self.known.cursors.forget(name, 0);
+        self.known.suspects.remove(&name);
         self.known.indexes.forget(name);
         self.give_turns();
     }
@@ -377,6 +403,7 @@ impl Reader {
         self.end_where(|job| job.partition == partition);
         self.known.windows.forget_log(names_of(partition));
         self.known.cursors.forget_log(partition);
+        self.known.suspects.retain(|name| name.partition != partition);
         for name in self.known.indexes.of_log(names_of(partition)) {
             self.known.indexes.forget(name);
         }
@@ -386,28 +413,60 @@ impl Reader {
     /// Handles a disk event. Returns `true` if the event completes one of this reader's disk reads.
     pub fn handle(&mut self, now: Instant, event: &DiskEvent) -> bool {
         let DiskEvent::Read { op, result } = event else { return false };
-        let Some(fetch) = self.in_flight.remove(op) else { return false };
-        self.size_reads(now);
-        self.ahead_in_flight -= usize::from(fetch.is_ahead);
-        if fetch.is_bulk {
-            self.pace.on_read_done(now);
-        }
-        if let Ok(bytes) = result {
-            self.known.stats.disk_bytes += bytes.len() as u64;
-        }
+        // A completion means that a new turn has begun.
+        self.turn.1 = 0;
+        let Some(fetch) = self.end_fetch(now, *op, result.as_ref().map_or(0, Bytes::len)) else {
+            return false;
+        };
         match fetch.what {
-            What::Window(place) => self.on_window(place, fetch.serial, result),
+            What::Window(place) => {
+                self.on_window(
+                    place,
+                    fetch.serial,
+                    result.as_ref().map(Arrived::Bytes).map_err(|error| *error),
+                );
+            }
             What::Index(name, segment_bytes) => self.on_index(name, fetch.serial, segment_bytes, result),
         }
         self.give_turns();
         true
     }
 
+    /// Completes a disk read of an adopted segment with the batches that begin at its position.
+    pub(super) fn handle_checked(&mut self, now: Instant, op: OpNo, content: Content) {
+        let Some(Fetch { what: What::Window(place), serial, .. }) = self.end_fetch(now, op, content.len())
+        else {
+            unreachable!("only the reader's windows come as checked batches")
+        };
+        self.on_window(place, serial, Ok(Arrived::Checked(content)));
+        self.give_turns();
+    }
+
+    fn end_fetch(&mut self, now: Instant, op: OpNo, bytes: usize) -> Option<Fetch> {
+        let fetch = self.in_flight.remove(&op)?;
+        self.size_reads(now);
+        self.ahead_in_flight -= usize::from(fetch.is_ahead);
+        if fetch.is_bulk {
+            self.pace.on_read_done(now, bytes);
+        }
+        self.known.stats.disk_bytes += bytes as u64;
+        Some(fetch)
+    }
+
     /// Returns the next disk operation, if there is one. `number` is called to get the operation's `OpNo`.
     pub fn poll_op(&mut self, now: Instant, number: impl FnOnce() -> OpNo) -> Option<DiskOp> {
         self.size_reads(now);
+        self.known.windows.expire(now);
+        if self.turn.0 != now {
+            self.turn = (now, 0);
+        }
         let (fetch, file, position, len) = self.next_fetch(now)?;
-        let op = number().with_purpose(fetch.purpose);
+        let segment = if let FileName::Segment(name) = file { Some(name) } else { None };
+        // A read of an adopted segment fetches a whole extent, however little of it is asked for.
+        let extent = if segment.is_some_and(|name| name.is_adopted()) { self.config.read_bytes } else { 0 };
+        self.turn.1 = self.turn.1.saturating_add(len.max(extent));
+        let is_suspect = segment.is_some_and(|name| self.known.suspects.contains(&name));
+        let op = number().with_purpose(if is_suspect { Purpose::Check } else { fetch.purpose });
         let before = self.in_flight.insert(op, fetch);
         assert!(before.is_none(), "each operation has its own number");
         self.ahead_in_flight += usize::from(fetch.is_ahead);
@@ -509,26 +568,35 @@ impl Reader {
     }
 
     fn finish(&mut self, job: &Job, result: Result<ReadOutput, ReadFault>) {
-        if result.is_ok()
-            && let Some((place, len)) = job.ahead(&mut self.known)
-        {
-            self.last_serial += 1;
-            let serial = self.last_serial;
-            if self.known.windows.expect_ahead(place, serial, len) {
-                self.known.stats.ahead_reads += 1;
-                let is_bulk = len >= self.config.bulk_bytes_min && !job.is_urgent();
-                let fetch = Fetch {
-                    what: What::Window(place),
-                    serial,
-                    is_ahead: true,
-                    is_bulk,
-                    purpose: job.purpose(),
-                };
-                let queue = if job.is_urgent() { &mut self.asked } else { &mut self.asked_ahead };
-                queue.push_back(fetch);
-            }
+        if result.is_ok() {
+            self.prefetch(job);
         }
         self.done.push_back(Done { ticket: job.ticket, result });
+    }
+
+    fn prefetch(&mut self, job: &Job) {
+        let plan = job.ahead(&mut self.known);
+        let (purpose, is_urgent) = (job.purpose(), job.is_urgent());
+        for (place, len) in plan.windows {
+            self.last_serial += 1;
+            let serial = self.last_serial;
+            if !self.known.windows.expect_ahead(place, serial, len) {
+                return;
+            }
+            self.known.stats.ahead_reads += 1;
+            let is_bulk = len >= self.config.bulk_bytes_min && !is_urgent;
+            let queue = if is_urgent { &mut self.asked } else { &mut self.asked_ahead };
+            queue.push_back(Fetch { what: What::Window(place), serial, is_ahead: true, is_bulk, purpose });
+        }
+        let disk_bytes = self.known.stats.disk_bytes;
+        if let Some((name, segment_bytes)) = plan.index.filter(|_| self.indexes_paid_at <= disk_bytes) {
+            self.last_serial += 1;
+            if self.known.indexes.expect(name, self.last_serial) {
+                let len = index_bytes_max(segment_bytes);
+                self.indexes_paid_at = disk_bytes + INDEX_PRICE * len;
+                self.ask(What::Index(name, segment_bytes), self.last_serial, len, (purpose, is_urgent));
+            }
+        }
     }
 
     /// Fails every job that matches the predicate with [`ReadFault::Gone`]. Call this when segment files have been
@@ -550,13 +618,18 @@ impl Reader {
         self.done.push_back(Done { ticket: job.ticket, result: Err(fault) });
     }
 
-    fn on_window(&mut self, place: Place, serial: u64, result: &Result<Bytes, DiskError>) {
+    fn on_window(&mut self, place: Place, serial: u64, result: Result<Arrived<'_>, DiskError>) {
         let Some(coming) = self.known.windows.coming(place, serial) else { return };
         let len = coming.len as usize;
         match result {
-            Ok(bytes) => {
-                let is_short = bytes.len() < len;
-                let kept = bytes.slice(..bytes.len().min(len));
+            Ok(arrived) => {
+                let (kept, is_short) = match arrived {
+                    Arrived::Bytes(bytes) => {
+                        let kept = bytes.slice(..bytes.len().min(len));
+                        (Content::check(Seed::of_segment(&place.0), kept), bytes.len() < len)
+                    }
+                    Arrived::Checked(content) => (content, false),
+                };
                 let waiters = self.known.windows.arrive(place, (!is_short).then_some(&kept));
                 for id in waiters {
                     if let Some(job) = self.jobs.get_mut(&id) {
@@ -570,7 +643,7 @@ impl Reader {
                 let waiters = self.known.windows.arrive(place, None);
                 let fault = match error {
                     DiskError::Missing => ReadFault::Gone,
-                    &error => {
+                    error => {
                         tracing::error!(partition = %file.partition, segment = %file, %error, "a segment could not be read");
                         ReadFault::Failed { file, error }
                     }
@@ -633,9 +706,12 @@ impl Reader {
         // At most half of the reads in flight fetch windows ahead. The other half is left to jobs that wait for data.
         let ahead_max = self.config.reads_in_flight_max.div_ceil(2);
         let may_read_bulk = self.pace.may_read(now);
+        let has_room = self.turn.1 < TURN_BYTES;
+        let may_ask = has_room || self.in_flight.is_empty();
         loop {
             let queues = [&mut self.asked, &mut self.asked_bulk, &mut self.asked_ahead];
-            let allowed = [true, may_read_bulk, may_read_bulk && self.ahead_in_flight < ahead_max];
+            let may_prefetch = has_room && may_read_bulk && self.ahead_in_flight < ahead_max;
+            let allowed = [may_ask, may_ask && may_read_bulk, may_prefetch];
             let fetch = queues
                 .into_iter()
                 .zip(allowed)
@@ -658,11 +734,15 @@ impl Reader {
         }
     }
 
-    /// Returns the time at which the next bulk read may begin. A bulk read is a large disk read that yields to writes.
+    /// Returns the time at which the next disk read may begin. A bulk read is a large disk read that yields to writes.
     ///
-    /// Returns `None` if no bulk read is queued, or if another disk operation must complete first.
+    /// Returns `None` if no read is queued, or if another disk operation must complete first.
     pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
         let waits = !self.asked_bulk.is_empty() || !self.asked_ahead.is_empty();
+        let may_go_on = !self.asked.is_empty() || (waits && self.pace.may_read(now));
+        if may_go_on && self.turn.1 >= TURN_BYTES {
+            return Some(self.turn.0 + Duration::from_nanos(1));
+        }
         if waits { self.pace.due(now) } else { None }
     }
 

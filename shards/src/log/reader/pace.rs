@@ -13,6 +13,8 @@
 //! The pause has a configured maximum, so bulk reads never stop entirely. Every pause has that maximum length while the
 //! shard is behind in copying batches from the journal to the segments.
 //!
+//! A read that was faster than [`CACHED_BYTES_PER_NS`] came from the page cache. No pause follows it.
+//!
 //! While there are no writes, bulk reads are not paced. Only the limits in `ReaderConfig` apply then.
 
 use std::time::Duration;
@@ -27,6 +29,8 @@ const PAUSE_FACTOR: u32 = 2;
 /// Limits how fast the estimate of the disk's best read time can rise: by `1 / FASTEST_FADES` per large read. The
 /// estimate thus adapts to a slower disk within a few hundred reads.
 const FASTEST_FADES: u32 = 64;
+/// The rate of a single read that only the page cache reaches, or a disk that needs no pauses.
+const CACHED_BYTES_PER_NS: u64 = 2;
 
 #[derive(Debug)]
 pub(super) struct Pace {
@@ -86,10 +90,13 @@ impl Pace {
         self.began_at = now;
     }
 
-    pub fn on_read_done(&mut self, now: Instant) {
+    pub fn on_read_done(&mut self, now: Instant, bytes: usize) {
         assert!(self.reads > 0, "a read ends once");
         self.reads -= 1;
         let took = now.since(self.began_at);
+        if took < Duration::from_nanos(bytes as u64 / CACHED_BYTES_PER_NS) {
+            return;
+        }
         let fading = self.fastest + self.fastest / FASTEST_FADES;
         self.fastest = if self.fastest.is_zero() { took } else { took.min(fading) };
         let slowness = took.as_secs_f64() / self.fastest.as_secs_f64().max(1e-9);
@@ -116,6 +123,7 @@ mod tests {
     use super::*;
 
     const PAUSE_MAX: Duration = Duration::from_millis(50);
+    const BYTES: usize = 128 * 1024;
 
     fn us(us: u64) -> Instant {
         Instant::from_nanos(us * 1000)
@@ -143,7 +151,7 @@ mod tests {
             assert!(pace.may_read(us(7)));
             pace.on_read(us(7));
         }
-        pace.on_read_done(us(90_000));
+        pace.on_read_done(us(90_000), BYTES);
         assert!(pace.may_read(us(90_000)));
     }
 
@@ -154,7 +162,7 @@ mod tests {
         pace.on_read(us(10));
         check_due(&pace, us(500));
         assert_eq!(pace.due(us(500)), None, "the read must end first");
-        pace.on_read_done(us(1010));
+        pace.on_read_done(us(1010), BYTES);
         check_due(&pace, us(1010));
         assert_eq!(pace.due(us(1010)), Some(us(3010)));
         assert!(pace.may_read(us(3010)));
@@ -165,7 +173,7 @@ mod tests {
         let mut pace = writing();
         let mut pause_after = |at: u64, took: u64| {
             pace.on_read(us(at));
-            pace.on_read_done(us(at + took));
+            pace.on_read_done(us(at + took), BYTES);
             pace.due(us(at + took)).unwrap().since(us(at + took)).as_micros()
         };
         assert_eq!(pause_after(0, 1000), 2000);
@@ -177,15 +185,26 @@ mod tests {
     }
 
     #[test]
+    fn a_read_from_the_page_cache_neither_pauses_nor_makes_the_disk_look_slow() {
+        let mut pace = writing();
+        pace.on_read(us(0));
+        pace.on_read_done(us(30), BYTES);
+        assert!(pace.may_read(us(30)));
+        pace.on_read(us(30));
+        pace.on_read_done(us(1030), BYTES);
+        assert_eq!(pace.due(us(1030)), Some(us(3030)));
+    }
+
+    #[test]
     fn a_slow_disk_and_late_moves_make_the_pause_longer_but_never_endless() {
         let mut pace = writing();
         pace.on_read(us(0));
-        pace.on_read_done(us(1_000_000));
+        pace.on_read_done(us(1_000_000), BYTES);
         check_due(&pace, us(1_000_000));
         assert_eq!(pace.due(us(1_000_000)), Some(us(1_000_000) + PAUSE_MAX));
         pace.note_behind(true);
         pace.on_read(us(2_000_000));
-        pace.on_read_done(us(2_000_100));
+        pace.on_read_done(us(2_000_100), BYTES);
         check_due(&pace, us(2_000_100));
         assert_eq!(pace.due(us(2_000_100)), Some(us(2_000_100) + PAUSE_MAX));
     }
@@ -205,7 +224,7 @@ mod tests {
         pace.on_write(us(7_100));
         for _ in 0..64 {
             check_due(&pace, us(8_000));
-            pace.on_read_done(us(8_000));
+            pace.on_read_done(us(8_000), BYTES);
         }
         check_due(&pace, us(8_000));
     }

@@ -3,25 +3,29 @@
 //! A *window* is the part of a segment file that one disk read returns. It begins at a frame boundary. When memory is
 //! needed, fully consumed windows are evicted first, then the least recently used ones.
 //!
-//! A prefetched window is protected from eviction for a while, so that sequential readers do not evict each other's
-//! unread data. If protected windows fill the budget, further prefetches are skipped.
+//! A prefetched window is protected from eviction, so that sequential readers do not evict each other's unread data. If
+//! protected windows fill the budget, further prefetches are skipped. Any window expires when nobody uses it: the page
+//! cache keeps its bytes for those who come later.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-
-use bytes::Bytes;
+use std::time::Duration;
 
 use super::super::disk::SegmentName;
 use super::JobId;
+use super::content::Content;
 use crate::ids::PartitionId;
+use crate::time::Instant;
 
 /// Minimum size in bytes at which a cache entry is counted against the memory limit. Without a minimum, tiny reads at
 /// the end of a log could create a huge number of entries.
 const CHARGE_MIN: usize = 4096;
 /// One log may use `1 / LOG_SHARE` of the cache's memory, or enough for two full-size disk reads if that is more.
-const LOG_SHARE: usize = 8;
-/// How long prefetched data is safe from eviction while it awaits its first read. Measured in cache accesses.
-const UNREAD_KEPT_USES: u64 = 1024;
+const LOG_SHARE: usize = 2;
+/// Fully consumed windows may use `1 / SPENT_SHARE` of the cache's memory. They serve a reader close behind another.
+const SPENT_SHARE: usize = 8;
+/// A window expires when it was not used for a whole period of this length.
+const PERIOD: Duration = Duration::from_millis(500);
 
 /// The key of a cache entry: the segment, and the byte position in its file at which the entry's data begins.
 pub(super) type Place = (SegmentName, u64);
@@ -35,7 +39,7 @@ enum Window {
 impl Window {
     fn len(&self) -> u64 {
         match self {
-            Self::Here(here) => here.bytes.len() as u64,
+            Self::Here(here) => here.content.len() as u64,
             Self::Coming(coming) => u64::from(coming.len),
         }
     }
@@ -53,7 +57,7 @@ pub(super) struct Coming {
 
 #[derive(Debug)]
 struct Here {
-    bytes: Bytes,
+    content: Content,
     age: Age,
     /// Whether these cached bytes were prefetched and no reader has used them yet.
     is_unread: bool,
@@ -69,7 +73,7 @@ type Age = (bool, u64);
 #[derive(Debug)]
 pub(super) enum Found {
     /// A cached buffer holds the requested bytes. The fields are the buffer's file position and its contents.
-    Here(u64, Bytes),
+    Here(u64, Content),
     /// The caller should wait for a pending disk read, which begins at this segment and file position. That read may
     /// turn out too short for the request.
     Coming(Place),
@@ -83,7 +87,11 @@ pub(super) struct Windows {
     /// Number of cache bytes that each partition uses, including its pending prefetches.
     per_log: BTreeMap<PartitionId, usize>,
     uses: u64,
+    /// When the current period ends, and the value of `uses` at its start.
+    period: (Instant, u64),
     bytes: usize,
+    /// The part of `bytes` that fully consumed windows use.
+    spent_bytes: usize,
     bytes_max: usize,
     log_bytes_max: usize,
     pub ahead_hits: u64,
@@ -102,7 +110,9 @@ impl Windows {
             by_age: BTreeMap::new(),
             per_log: BTreeMap::new(),
             uses: 0,
+            period: (Instant::ZERO, 0),
             bytes: 0,
+            spent_bytes: 0,
             bytes_max,
             log_bytes_max,
             ahead_hits: 0,
@@ -117,11 +127,11 @@ impl Windows {
         };
         let need_end = position + need as u64;
         match window {
-            Window::Here(here) if place.1 + here.bytes.len() as u64 >= need_end => {
+            Window::Here(here) if place.1 + here.content.len() as u64 >= need_end => {
                 self.ahead_hits += u64::from(std::mem::take(&mut here.is_unread));
-                let bytes = here.bytes.clone();
+                let content = here.content.clone();
                 self.touch(place, true);
-                Found::Here(place.1, bytes)
+                Found::Here(place.1, content)
             }
             // A window that begins at the requested position is waited for even if it is too short, since the next
             // one will have the same key.
@@ -132,16 +142,17 @@ impl Windows {
         }
     }
 
-    /// Whether the data at `position` is already cached or being read, so that no prefetch is needed.
-    ///
-    /// `through` identifies the consumer's current buffer, which may hold only part of the batch at `position`. That
-    /// buffer is therefore ignored, unless it begins exactly at `position`.
-    pub fn has(&self, (name, position): Place, through: Option<Place>) -> bool {
-        let before = self.all.range((name, 0)..=(name, position)).next_back();
-        before.is_some_and(|(place, window)| {
-            let reaches_there = Some(*place) != through && place.1 + window.len() > position;
-            place.1 == position || reaches_there
-        })
+    /// Looks for a cached window or a pending read with the frame at `position`. Returns the last position in it at which
+    /// a frame is known to begin, and its end. Returns `None` if a prefetch should begin at `position`.
+    pub fn reach(&self, (name, position): Place) -> Option<(u64, u64)> {
+        let (&(_, start), window) = self.all.range((name, 0)..=(name, position)).next_back()?;
+        let (boundary, end) = match window {
+            Window::Here(here) => (start + here.content.checked() as u64, start + window.len()),
+            Window::Coming(_) => (start, start + window.len()),
+        };
+        // The frame at the end of the checked part is cut off, unless the check stopped early among tiny frames.
+        let is_cut = position == boundary && position > start;
+        (position < end && !is_cut).then_some((boundary, end))
     }
 
     /// Registers a pending disk read, replacing any cache entry that begins at the same position. The caller has
@@ -191,21 +202,21 @@ impl Windows {
 
     /// Completes a disk read, caches the data if there is room, and returns the requests that waited for the read. Pass
     /// `None` for a failed or short read.
-    pub fn arrive(&mut self, place: Place, bytes: Option<&Bytes>) -> Vec<JobId> {
+    pub fn arrive(&mut self, place: Place, content: Option<&Content>) -> Vec<JobId> {
         let Some(Window::Coming(coming)) = self.all.remove(&place) else {
             unreachable!("only what is on its way arrives")
         };
         if coming.is_ahead {
             self.uncount(place.0.partition, coming.len as usize);
         }
-        let Some(bytes) = bytes else { return coming.waiters };
-        if self.make_room(place.0.partition, bytes.len()) {
-            self.count(place.0.partition, bytes.len());
+        let Some(content) = content else { return coming.waiters };
+        if self.make_room(place.0.partition, content.memory()) {
+            self.count(place.0.partition, content.memory());
             self.uses += 1;
             let age = (true, self.uses);
             self.by_age.insert(age, place);
             let is_unread = coming.is_ahead && coming.waiters.is_empty();
-            self.all.insert(place, Window::Here(Here { bytes: bytes.clone(), age, is_unread }));
+            self.all.insert(place, Window::Here(Here { content: content.clone(), age, is_unread }));
         }
         coming.waiters
     }
@@ -214,6 +225,38 @@ impl Windows {
     /// segment and file position at which the entry begins.
     pub fn spend(&mut self, place: Place) {
         self.touch(place, false);
+        while self.spent_bytes > self.bytes_max / SPENT_SHARE
+            && let Some((_, &oldest)) = self.by_age.first_key_value()
+        {
+            self.remove(oldest);
+        }
+    }
+
+    /// Drops the windows that were not used during the last period, if that has ended.
+    pub fn expire(&mut self, now: Instant) {
+        let (ends_at, uses) = self.period;
+        if now < ends_at {
+            return;
+        }
+        self.period = (now + PERIOD, self.uses);
+        let unused = self.by_age.iter().filter(|(age, _)| age.1 <= uses);
+        for place in unused.map(|(_, place)| *place).collect::<Vec<_>>() {
+            self.remove(place);
+        }
+    }
+
+    /// Returns how many bytes each log may have ahead of its reader, so that all logs in the cache have room. The
+    /// other half is for windows that are partly consumed, or that reach beyond this share.
+    pub fn fair_bytes(&self) -> usize {
+        self.bytes_max / 2 / self.per_log.len().max(1)
+    }
+
+    /// Drops a segment's cached windows, and leaves its pending reads.
+    pub fn drop_arrived(&mut self, name: SegmentName) {
+        let arrived = self.by_age.values().filter(|place| place.0 == name);
+        for place in arrived.copied().collect::<Vec<_>>() {
+            self.remove(place);
+        }
     }
 
     /// Drops every cache entry and pending read that reaches past a segment's new length, `bytes`. Entries are dropped
@@ -245,6 +288,9 @@ impl Windows {
         let Some(Window::Here(here)) = self.all.get_mut(&place) else { return };
         self.by_age.remove(&here.age);
         self.uses += 1;
+        let charge = charge(here.content.memory());
+        self.spent_bytes =
+            self.spent_bytes + usize::from(!is_wanted) * charge - usize::from(!here.age.0) * charge;
         here.age = (is_wanted, self.uses);
         self.by_age.insert(here.age, place);
     }
@@ -253,7 +299,8 @@ impl Windows {
         match self.all.remove(&place) {
             Some(Window::Here(here)) => {
                 self.by_age.remove(&here.age);
-                self.uncount(place.0.partition, here.bytes.len());
+                self.spent_bytes -= usize::from(!here.age.0) * charge(here.content.memory());
+                self.uncount(place.0.partition, here.content.memory());
             }
             Some(Window::Coming(coming)) if coming.is_ahead => {
                 self.uncount(place.0.partition, coming.len as usize);
@@ -293,13 +340,13 @@ impl Windows {
     }
 
     /// Tries to evict the given cache entry, and returns whether that succeeded. Fails if the argument is `None`, or if
-    /// the entry is a recent prefetch that is still unread.
+    /// the entry is a prefetch that is still unread.
     fn give_up(&mut self, window: Option<(Age, Place)>) -> bool {
-        let Some((age, place)) = window else { return false };
+        let Some((_, place)) = window else { return false };
         let Some(Window::Here(here)) = self.all.get(&place) else {
             unreachable!("only windows that are here have an age")
         };
-        if here.is_unread && self.uses - age.1 < UNREAD_KEPT_USES {
+        if here.is_unread {
             return false;
         }
         self.remove(place);
@@ -325,18 +372,20 @@ impl Windows {
     #[cfg(test)]
     pub fn check(&self) -> usize {
         let mut per_log: BTreeMap<PartitionId, usize> = BTreeMap::new();
+        let mut spent_bytes = 0;
         for (place, window) in &self.all {
             let len = match window {
                 Window::Here(here) => {
                     assert_eq!(self.by_age.get(&here.age), Some(place));
-                    here.bytes.len()
+                    spent_bytes += usize::from(!here.age.0) * charge(here.content.memory());
+                    here.content.memory()
                 }
                 Window::Coming(coming) if coming.is_ahead => coming.len as usize,
                 Window::Coming(_) => continue,
             };
             *per_log.entry(place.0.partition).or_default() += charge(len);
         }
-        assert_eq!(per_log, self.per_log);
+        assert_eq!((&per_log, spent_bytes), (&self.per_log, self.spent_bytes));
         assert_eq!(self.bytes, per_log.values().sum::<usize>());
         assert!(self.bytes <= self.bytes_max, "{} of {}", self.bytes, self.bytes_max);
         assert!(per_log.values().all(|&bytes| bytes <= self.log_bytes_max));

@@ -723,6 +723,7 @@ impl Storage {
         }
         let event = match self.views.handle(event, self.wall_ms()) {
             Progress::Disk(op) => return self.view_reads.push_back(op),
+            Progress::Checked(op, content) => return self.on_checked(op, content),
             Progress::Done(event) => event,
         };
         if !matches!(event, DiskEvent::Read { .. }) {

@@ -8,8 +8,8 @@ use super::work::{Amend, Then, Work};
 use super::{Found, FoundBatch, ReadFault, ReadRequest, Storage, StorageEvent};
 use crate::ids::{Map, Offset};
 use crate::log::Slot;
-use crate::log::disk::{DiskError, Purpose};
-use crate::log::reader::{Done, ReadOutput, SegmentRead, TimestampRead};
+use crate::log::disk::{DiskError, OpNo, Purpose};
+use crate::log::reader::{Content, Done, ReadOutput, SegmentRead, TimestampRead};
 use crate::log::segment::SegmentMeta;
 use crate::time::Instant;
 
@@ -202,6 +202,12 @@ impl Storage {
         let after = log.tail.partition_point(|batch| batch.next <= below);
         let in_memory = after.checked_sub(1).map(|at| log.tail[at].max_timestamp_ms);
         in_segments.max(in_memory)
+    }
+
+    /// Hands the reader a window of an adopted segment.
+    pub(super) fn on_checked(&mut self, op: OpNo, content: Content) {
+        self.reader.handle_checked(self.now, op, content);
+        self.go_on();
     }
 
     pub(super) fn drain_reader(&mut self) {

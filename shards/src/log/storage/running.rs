@@ -35,6 +35,7 @@ impl Storage {
             match self.views.begin(op) {
                 Progress::Disk(op) => return Some(op),
                 Progress::Done(event) => self.handle(now, event),
+                Progress::Checked(op, content) => self.on_checked(op, content),
             }
         }
         self.view_reads.pop_front().filter(|_| !self.is_over())

@@ -184,6 +184,8 @@ pub(super) struct Ring {
     backlog: VecDeque<squeue::Entry>,
     pub kernel: Kernel,
     pub counters: RingCounters,
+    /// Bytes of the sends that the next [`Self::enter`] will copy.
+    pub send_bytes: usize,
 }
 
 /// Checks that this host lets the process use io_uring.
@@ -209,7 +211,7 @@ impl Ring {
         };
         // A refusal only leaves the kernel's own bound in place.
         let _ = uring.submitter().register_iowq_max_workers(&mut [WORKERS_MAX, WORKERS_MAX]);
-        Ok(Self { uring, backlog: VecDeque::new(), kernel, counters: RingCounters::default() })
+        Ok(Self { uring, backlog: VecDeque::new(), kernel, counters: RingCounters::default(), send_bytes: 0 })
     }
 
     pub fn fd(&self) -> RawFd {
@@ -290,6 +292,7 @@ impl Ring {
             }
         };
         self.counters.enters += 1;
+        self.send_bytes = 0;
         match entered {
             Ok(n) => self.counters.submitted += n as u64,
             Err(e) => match e.raw_os_error() {

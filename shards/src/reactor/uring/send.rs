@@ -13,6 +13,9 @@
 //! Adjacent small parts are merged before a vectored write, because the kernel handles one part faster than many. For
 //! 512 pipelined 1 KiB responses, merging cuts the cost of each from 0.49 us to 0.32 us (`examples/echo.rs`).
 //!
+//! The kernel copies a send on this core, and nothing else runs meanwhile. So much is sent in pieces, one in each
+//! iteration, and the connections share [`TURN_BYTES`].
+//!
 //! Zero-copy sends are not used: over loopback the kernel copies the bytes on delivery, and each send costs a second
 //! completion.
 
@@ -38,6 +41,12 @@ const RUN: usize = 64 * 1024;
 /// Maximum size in bytes of a send that may use a direct system call instead of io_uring. A larger send gains little:
 /// copying dominates its cost, and it often does not fit into the socket buffer.
 const AT_ONCE_MAX: usize = 16 * 1024;
+
+/// The sends of one iteration share this many bytes: each takes at most half of what is left.
+const TURN_BYTES: usize = 1024 * 1024;
+
+/// A send may have this many bytes even if nothing is left of [`TURN_BYTES`].
+const PIECE_MIN: usize = 64 * 1024;
 
 #[derive(Default)]
 pub(super) struct SendQueue {
@@ -84,7 +93,7 @@ impl SendQueue {
         let mut taken = 0;
         while !self.in_flight {
             if self.flying.is_empty() {
-                self.load();
+                self.load((TURN_BYTES.saturating_sub(ring.send_bytes) / 2).max(PIECE_MIN));
             }
             if self.flying.is_empty() {
                 break;
@@ -127,19 +136,28 @@ impl SendQueue {
             opcode::SendMsg::new(fd, message).flags(libc::MSG_NOSIGNAL.cast_unsigned()).build()
         };
         self.in_flight = true;
+        ring.send_bytes += self.flying.iter().map(Bytes::len).sum::<usize>();
         // SAFETY: the parts stay in `flying` and the header in its box until `on_completion`; the connection that
         // holds this queue is kept until then.
         unsafe { ring.push(entry, tag) };
     }
 
-    /// Moves buffers from the queue to `self.flying`, which holds the data for the next send. Adjacent small buffers
-    /// are merged into one.
-    fn load(&mut self) {
+    /// Moves about `room` bytes from the queue to `self.flying`, which holds the data for the next send. Adjacent small
+    /// buffers are merged into one.
+    fn load(&mut self, mut room: usize) {
         while self.flying.len() < PARTS_MAX
-            && let Some(part) = self.waiting.pop_front()
+            && room > 0
+            && let Some(mut part) = self.waiting.pop_front()
         {
+            // A small remainder is not worth a send of its own.
+            if part.len() >= room.saturating_add(SMALL) {
+                self.waiting.push_front(part.split_off(room));
+                self.flying.push_back(part);
+                return;
+            }
             let next_is_small = self.waiting.front().is_some_and(|next| next.len() < SMALL);
             if part.len() >= SMALL || !next_is_small {
+                room = room.saturating_sub(part.len());
                 self.flying.push_back(part);
                 continue;
             }
@@ -152,6 +170,7 @@ impl SendQueue {
                 len += next.len();
                 more += 1;
             }
+            room = room.saturating_sub(len);
             let mut run = Vec::with_capacity(len);
             run.extend_from_slice(&part);
             self.waiting.drain(..more).for_each(|next| run.extend_from_slice(&next));
@@ -213,7 +232,7 @@ mod tests {
         let mut q = SendQueue::default();
         let large = part(SMALL, 3);
         q.push(vec![part(10, 1), part(20, 2), Bytes::new(), large.clone(), part(5, 4), large.clone()]);
-        q.load();
+        q.load(usize::MAX);
         let lens: Vec<usize> = q.flying.iter().map(Bytes::len).collect();
         assert_eq!(lens, [30, SMALL, 5, SMALL]);
         assert_eq!(q.flying[1].as_ptr(), large.as_ptr(), "not copied");
@@ -224,12 +243,12 @@ mod tests {
     fn a_run_ends_at_its_bound_and_an_operation_at_its_parts() {
         let mut q = SendQueue::default();
         q.push(vec![part(SMALL - 1, 1); 40]);
-        q.load();
+        q.load(usize::MAX);
         assert!(q.flying.iter().all(|p| p.len() <= RUN));
         assert_eq!(q.flying.iter().map(Bytes::len).sum::<usize>(), 40 * (SMALL - 1));
         let mut q = SendQueue::default();
         q.push(vec![part(SMALL, 1); PARTS_MAX + 7]);
-        q.load();
+        q.load(usize::MAX);
         assert_eq!((q.flying.len(), q.waiting.len()), (PARTS_MAX, 7));
     }
 
@@ -237,7 +256,7 @@ mod tests {
     fn a_short_send_leaves_the_rest_in_order() {
         let mut q = SendQueue::default();
         q.push(vec![part(SMALL, 1), part(SMALL, 2), part(SMALL, 3)]);
-        q.load();
+        q.load(usize::MAX);
         q.in_flight = true;
         q.on_completion(SMALL + 1);
         assert!(!q.is_done());
@@ -321,6 +340,19 @@ mod tests {
         wire.queue.push(vec![part(10, 6)]);
         assert_eq!(wire.queue.start(&mut wire.ring, wire.near.as_fd(), TAG, false), 0, "one of many");
         assert_eq!(wire.complete(), 10);
+    }
+
+    #[test]
+    fn large_sends_of_one_iteration_share_its_bytes() {
+        let mut wire = Wire::unix();
+        let mut queues: [SendQueue; 6] = Default::default();
+        for queue in &mut queues {
+            queue.push(vec![part(10, 1), part(4 * TURN_BYTES, 2)]);
+            queue.start(&mut wire.ring, wire.near.as_fd(), TAG, true);
+        }
+        let kib = |parts: &VecDeque<Bytes>| parts.iter().map(Bytes::len).sum::<usize>() / 1024;
+        assert_eq!(queues.each_ref().map(|queue| kib(&queue.flying)), [512, 256, 128, 64, 64, 64]);
+        assert!(queues.iter().all(|queue| kib(&queue.flying) + kib(&queue.waiting) == 4096));
     }
 
     #[test]

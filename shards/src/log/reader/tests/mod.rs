@@ -1,3 +1,4 @@
+mod ahead;
 mod faults;
 mod random;
 mod rig;
@@ -114,7 +115,7 @@ fn one_log_keeps_no_more_than_its_share_and_leaves_the_windows_of_others() {
     let mut from = 0;
     while from < 2000 {
         from = rig.read(&far, ask(from, 4000)).unwrap().next.0;
-        assert!(rig.reader.known.windows.bytes() <= kept + 64 * 1024);
+        assert!(rig.reader.known.windows.bytes() <= kept + 128 * 1024);
     }
     let reads = rig.reader.stats().disk_reads;
     rig.read(&near, ask(0, 2000)).unwrap();

@@ -60,6 +60,24 @@ fn after_the_first_file_bulk_is_not_copied() {
 }
 
 #[test]
+fn a_file_that_several_logs_share_is_read_once_for_all() {
+    let mut rig = rig(|_| {});
+    bulk(&mut rig, 3);
+    rig.stop();
+    rig.restart();
+    rig.recover();
+    let files: Vec<_> = adopted(&rig).into_iter().filter(|name| name.partition == partition(1)).collect();
+    for index in [0, 2] {
+        rig.read_all(rig.storage.slot(partition(index)).unwrap(), Offset::ZERO);
+    }
+    // The chunks of the log in the middle came with those of the others, so it does not notice this.
+    for name in files {
+        rig.disk.files.get_mut(&FileName::Segment(name)).unwrap().content[32 * 1024..96 * 1024].fill(0);
+    }
+    rig.check_contents();
+}
+
+#[test]
 fn logs_that_may_not_adopt_are_copied_and_stay_readable_for_older_releases() {
     let changes: [fn(&mut Rig); 5] = [
         |rig| rig.withheld = true,

@@ -246,3 +246,29 @@ fn cut(fd: &Fd, len: u64) -> Result<(), DiskError> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::no_file;
+    use super::*;
+    use crate::ids::{Offset, PartitionId, PartitionIndex, TopicId};
+    use crate::log::disk::{Purpose, SegmentName};
+
+    #[test]
+    fn checks_and_large_background_reads_do_not_use_the_cached_descriptor() {
+        let mut partitions = Partitions::open(&std::env::temp_dir(), 8).unwrap();
+        let partition = PartitionId { topic: TopicId(1), index: PartitionIndex(0) };
+        let file = FileName::Segment(SegmentName { partition, base: Offset(0), generation: 0 });
+        partitions.opened(file, no_file());
+        let mut is_direct = |purpose, len| {
+            let op = OpNo(1).with_purpose(purpose);
+            let read = Read::new(op, 0, len, &partitions.uncached);
+            let job = FileJob::new(op, file, Act::Read(read), &mut partitions);
+            assert_eq!(job.fd.is_none(), job.access.contains(OFlags::DIRECT));
+            job.fd.is_none()
+        };
+        let purposes = [Purpose::Check, Purpose::Background, Purpose::Replica, Purpose::Consumer];
+        assert_eq!(purposes.map(|purpose| is_direct(purpose, 100)), [true, false, false, false]);
+        assert_eq!(purposes.map(|purpose| is_direct(purpose, 1 << 20)), [true, true, false, false]);
+    }
+}
