@@ -5,7 +5,8 @@
 //! and do not support vectored sends.
 //!
 //! This module avoids three faults of glommio 0.9, and a program that hosts a shard should avoid them too:
-//! - With a short preempt timer or `Latency::Matters`, the executor can sleep although tasks are runnable.
+//! - The executor sleeps although tasks are runnable if its preempt timer expires before it has run one. That takes a
+//!   short timer, `Latency::Matters`, or a thread that loses its core for 100 ms. Only a pending timer or I/O wakes it.
 //! - A task that is always runnable delays the I/O of all others by up to 100 ms. Tasks must wait for I/O, not yield.
 //! - A task's waker is not safe to drop on another thread. A [`Relay`] keeps the waker on the task's thread.
 
@@ -13,7 +14,10 @@ mod eventfd;
 mod relay;
 
 use std::fmt;
+use std::future::poll_fn;
 use std::pin::Pin;
+use std::task::Poll;
+use std::time::Duration;
 
 /// Re-exports glommio. Only executors of this glommio version can run a shard.
 pub use ::glommio as runtime;
@@ -27,6 +31,12 @@ use crate::shard::Machine;
 
 /// Bytes of I/O buffer memory for an executor that is dedicated to one shard. This memory is locked in RAM.
 const IO_MEMORY_BYTES: usize = 64 << 10;
+
+/// The preempt timer of an executor that has no other task to be fair to.
+const PREEMPT_NEVER: Duration = Duration::from_secs(3600);
+
+/// How long the executor of an embedding program can oversleep a shard, at most twice over.
+const OVERSLEEP: Duration = Duration::from_millis(500);
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -59,6 +69,7 @@ impl HostedShard {
     /// # Panics
     /// If it is not awaited on a glommio executor.
     pub async fn run(self) {
+        let _alarm = runtime::spawn_local(keep_a_timer_pending());
         // In a task of its own, the shard is polled only when its doorbell was read.
         runtime::spawn_local((self.task)()).await;
     }
@@ -70,13 +81,30 @@ impl fmt::Debug for HostedShard {
     }
 }
 
+/// Wakes the executor regularly. The timers overlap, because the executor may oversleep this task too.
+async fn keep_a_timer_pending() {
+    let mut next = runtime::timer::Timer::new(OVERSLEEP);
+    loop {
+        let mut later = runtime::timer::Timer::new(2 * OVERSLEEP);
+        // A timer is pending only once it was polled.
+        let has_expired = poll_fn(|cx| Poll::Ready(Pin::new(&mut later).poll(cx).is_ready())).await;
+        if !has_expired {
+            std::mem::replace(&mut next, later).await;
+        }
+    }
+}
+
 /// Runs a shard on a new executor on the calling thread.
 pub(super) fn run<M: Machine>(start: Start<M>) {
     // glommio panics where io_uring is denied, so the error has to come from a ring of our own.
     if let Err(error) = super::uring::check_host() {
         return start.fail(error);
     }
-    match runtime::LocalExecutorBuilder::default().io_memory(IO_MEMORY_BYTES).make() {
+    match runtime::LocalExecutorBuilder::default()
+        .io_memory(IO_MEMORY_BYTES)
+        .preempt_timer(PREEMPT_NEVER)
+        .make()
+    {
         Ok(executor) => executor.run(serve(start)),
         Err(error) => start.fail(StartError::Ring { error: error.into() }),
     }
