@@ -17,11 +17,22 @@ pub(crate) struct Removal {
     pub removable: Offset,
     /// This log may lack tombstones and markers below this offset.
     pub removed: Offset,
+    /// Other logs have removed tombstones below this offset, which this log must still apply to its own records.
+    pub owed: Offset,
 }
 
 impl Removal {
     pub(super) fn cut(&mut self, end: Offset) {
         (self.removable, self.removed) = (self.removable.min(end), self.removed.min(end));
+        self.owed = self.owed.min(end);
+    }
+
+    /// Notes that other logs may have removed tombstones below `removed`. An empty log has nothing to apply them to.
+    pub fn on_removed_elsewhere(&mut self, removed: Offset, is_empty: bool) {
+        if removed > self.removed {
+            self.removed = removed;
+            self.owed = if is_empty { self.owed } else { removed };
+        }
     }
 }
 

@@ -301,7 +301,7 @@ impl Replication {
             return self.decide(replicas, slot);
         }
         let partition = &mut replicas.partitions[slot];
-        partition.removal.removed = partition.removal.removed.max(cleaned.min(partition.log_end()));
+        partition.removal.on_removed_elsewhere(cleaned.min(partition.log_end()), false);
         if partition.derived_end().is_some() {
             return self.wake_repair(replicas, slot);
         }

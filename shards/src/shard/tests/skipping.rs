@@ -140,6 +140,30 @@ fn a_tombstone_that_is_damaged_here_and_removed_elsewhere_brings_no_key_back() {
 }
 
 #[test]
+fn nor_does_one_that_is_found_damaged_before_a_restarted_replica_has_compacted_again() {
+    for leader in [A, B] {
+        let mut world = World::new(Kept::Compacted, 0);
+        world.write("d=deleted");
+        (0..5).for_each(|_| world.write("z=0"));
+        let batch = crate::batch::BatchBuilder::new().record(1000, Some(b"d"), None);
+        world.produce(Acks::All, batch.record(1000, Some(b"m"), Some(b"m=beside")).build()).unwrap();
+        world.churn();
+        world.churn();
+        world.verify(&[B, C]);
+        world.crash(&[A]);
+        world.files(A).retain(|file, _| matches!(file, crate::log::disk::FileName::Journal(_)));
+        world.uncompacted.insert(A);
+        world.start_up(&[A]);
+        world.pass(3 * SECOND);
+        world.lead(leader);
+        world.harm_segment(A, "m=beside", super::harm::Harm::Record);
+        world.verify(&[A]);
+        world.pass(3 * SECOND);
+        world.assert_table(&["m=beside"]);
+    }
+}
+
+#[test]
 fn a_deletion_is_answered_once_it_is_on_every_disk_and_a_repeated_one_no_sooner() {
     for slow in ALL {
         let mut world = World::new(Kept::Journal, 5);

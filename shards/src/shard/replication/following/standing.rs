@@ -69,23 +69,34 @@ impl Replication {
         let is_stale =
             (start < end && end < terms.removed) || replicas.has_lost_tombstones(slot, terms.removed);
         if is_stale && partition.removal.removed < terms.removed {
-            let name = replicas.named(partition.id);
-            self.log_event(Kind::Emptied, format_args!(
-                "{name}: emptying the log, which ends at {end}: the leader may have removed tombstones up to {}",
-                terms.removed
-            ));
-            let is_cut = self.cut(replicas, slot, start);
-            self.unsubscribe(conn, handle);
-            return self.resubscribe(slot, is_cut);
+            return self.empty_stale(replicas, slot, (conn, handle), terms.removed);
         }
         let removal = &mut replicas.partitions[slot].removal;
         removal.removable = removal.removable.max(terms.removable);
-        removal.removed = removal.removed.max(terms.removed);
+        removal.on_removed_elsewhere(terms.removed, start == end);
         replicas.storage.on_removable(slot);
         if let Some(followed) = self.following.followed.get_mut(&slot) {
             followed.epoch_start = Some(terms.epoch_start);
         }
         self.wake_repair(replicas, slot);
+    }
+
+    /// Empties a log that can no longer get the tombstones below `removed`, and subscribes again (rule R40).
+    pub(in super::super) fn empty_stale(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        (conn, handle): (ConnId, Handle),
+        removed: Offset,
+    ) {
+        let partition = &replicas.partitions[slot];
+        let (name, start, end) = (replicas.named(partition.id), partition.log_start(), partition.log_end());
+        self.log_event(Kind::Emptied, format_args!(
+            "{name}: emptying the log, which ends at {end}: the leader may have removed tombstones up to {removed}"
+        ));
+        let is_cut = self.cut(replicas, slot, start);
+        self.unsubscribe(conn, handle);
+        self.resubscribe(slot, is_cut);
     }
 
     /// Returns the acknowledgement of what a crash would leave of the log. Another one follows when that is more.

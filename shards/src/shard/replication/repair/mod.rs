@@ -173,10 +173,12 @@ impl Replication {
         let may_run = replicas.storage.is_running() && !replicas.is_stopping;
         let Some(partition) = replicas.partitions.get(slot).filter(|_| may_run) else { return };
         // Only a log that agrees with its leader's, or that is the best, may be completed from others.
+        let subscription = self.subscription(slot);
         let is_settled = partition.is_leader()
-            || self.subscription(slot).is_some()
+            || subscription.is_some()
             || self.candidacies.all.get(&slot).is_some_and(|candidate| candidate.is_best);
-        let (derived_end, log_end) = (partition.derived_end(), partition.log_end());
+        let (derived_end, log_end, owed) =
+            (partition.derived_end(), partition.log_end(), partition.removal.owed);
         self.log_damage(replicas, slot);
         let Some(repair) = self.repairs.all.get_mut(&slot) else { return };
         let holes = replicas.storage.damage(slot).map_or(&[][..], |damage| &damage.holes);
@@ -194,9 +196,13 @@ impl Replication {
         if !has_holes || !is_settled {
             return;
         }
+        // No other log can fill such a hole. A leader passes the lead on, and starts anew as a follower (rule R40).
+        let is_stale = !repair.accepts_loss && replicas.has_lost_tombstones(slot, owed);
         if self.repairs.job.is_some() {
             self.repairs.queue.insert(slot);
-        } else if !has_untried {
+        } else if is_stale && let Some(subscription) = subscription {
+            self.empty_stale(replicas, slot, subscription, owed);
+        } else if !has_untried || is_stale {
             self.end_pass(replicas, slot);
         } else if replicas.storage.begin_repair(slot, repair.from) {
             self.repairs.job =
