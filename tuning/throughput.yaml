@@ -18,6 +18,8 @@ storage:
   checkpoint_bytes: 2GiB
   journal_bytes_max: 16GiB
   tail_bytes: 2GiB
+  # `durability: replicated` takes a burst at the speed of memory. If all replicas crash at once, up to this much is lost.
+  burst_bytes: 2GiB
   flush_interval_ms: 200
 
 kafka:

@@ -75,6 +75,11 @@ number! {
     ConnId(u64)
 }
 
+impl ShardId {
+    /// Stands for the threads of the embedding program, which are no shard.
+    pub(crate) const OUTSIDE: Self = Self(u16::MAX);
+}
+
 impl ConnId {
     /// The connection id of the in-process session, through which the embedding program acts as a client. The session
     /// has no socket. See [`crate::front::Front::has_inside`].

@@ -9,6 +9,16 @@ use std::time::Duration;
 use crate::ids::{NodeId, Offset, PartitionId, ShardId};
 use crate::time::Instant;
 
+/// The upper bounds by which [`Observation::turns`] counts.
+pub const TURN_BOUNDS: [Duration; 6] = [
+    Duration::from_micros(100),
+    Duration::from_micros(250),
+    Duration::from_micros(500),
+    Duration::from_millis(1),
+    Duration::from_micros(2500),
+    Duration::from_millis(10),
+];
+
 /// The state of one shard at one moment. Counters are totals since the shard started.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -17,6 +27,8 @@ pub struct Observation {
     pub at: Instant,
     /// Processor time of the shard's thread, without the time spent spinning for work.
     pub busy: Duration,
+    /// The turns of the shard's loop by their processor time: up to each of [`TURN_BOUNDS`], and longer.
+    pub turns: [u64; TURN_BOUNDS.len() + 1],
     /// Client connections that are open now.
     pub connections: u64,
     /// Number of records appended to the partitions that the shard leads.

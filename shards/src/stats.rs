@@ -69,6 +69,8 @@ pub struct ShardStats {
     pub append_latency: Option<Histogram<u64>>,
     /// Time that the disk takes for a flush of the journal, in nanoseconds.
     pub flush_latency: Option<Histogram<u64>>,
+    /// Processor time of the turns of the shard's loop, in nanoseconds. The driver fills this in.
+    pub turn_times: Option<Histogram<u64>>,
     /// The offsets of the shard's partitions. If there are more than
     /// [`PARTITIONS_MAX`], only those with the smallest ids are listed.
     pub partitions: Vec<PartitionStats>,

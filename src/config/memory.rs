@@ -57,6 +57,8 @@ pub struct Memory {
     /// Size of one shard's cache of recent records, in bytes. Records not yet written to log segments count too.
     /// This is a part of `load`.
     records: u64,
+    /// The bytes of one shard's records that may wait for the disk in a burst. They share the memory of `records`.
+    burst: u64,
     /// The size of one of the [`parts`], in bytes.
     part: u64,
     /// The length of the largest request, in bytes.
@@ -81,10 +83,11 @@ impl Memory {
         let part = usable.saturating_sub(least) / parts::ALL;
         let load = LOAD_BYTES_MIN + part * parts::BUFFERS / shards;
         let records = (load / 8 * 3).min(config.storage.tail_bytes / shards);
+        let burst = (load / 32 * 9).min(config.storage.burst_bytes.unwrap_or(0) / shards);
         // A request is held whole, and every shard may hold one of the largest size.
         let one_batch = config.cluster.topic_defaults.batch_bytes_max + REQUEST_OVERHEAD_BYTES;
         let request = (load / 4).max(one_batch).min(config.kafka.request_bytes_max);
-        Self { allowed, needed: least.div_ceil(3) * 4, shards, load, records, part, request }
+        Self { allowed, needed: least.div_ceil(3) * 4, shards, load, records, burst, part, request }
     }
 
     /// Returns an error message if there is too little memory for this number of shards.
@@ -129,6 +132,7 @@ impl Memory {
         let mut config = config.clone();
         let (kafka, replication) = (&mut config.kafka, &mut config.cluster.replication);
         config.storage.tail_bytes = self.records * self.shards;
+        config.storage.burst_bytes = config.storage.burst_bytes.map(|_| self.burst * self.shards);
         kafka.request_bytes_max = self.request;
         kafka.connections_max =
             kafka.connections_max.min(u32::try_from(self.load / CONNECTION_BYTES).unwrap_or(u32::MAX));
@@ -143,11 +147,12 @@ impl Memory {
     pub fn bound_storage(&self, storage: &mut StorageConfig) {
         let at_most = |bytes: &mut usize, max: u64| *bytes = (*bytes).min(size(max));
         storage.unmoved_bytes_max = storage.unmoved_bytes_max.min(self.load / 8 * 3);
-        storage.unmoved_bytes_soft = storage.unmoved_bytes_soft.min(storage.unmoved_bytes_max / 2);
+        storage.unmoved_bytes_soft =
+            storage.unmoved_bytes_soft.min(storage.unmoved_bytes_max.midpoint(self.burst));
         // Recovery may have to hold all records since the last checkpoint: those that follow a deletion or a truncation
         // cannot be written to segments until the replay has ended.
         storage.checkpoint_bytes = storage.checkpoint_bytes.min(self.load / 2);
-        at_most(&mut storage.journal.backlog_bytes_max, self.load / 8);
+        at_most(&mut storage.journal.backlog_bytes_max, self.burst.max(self.load / 8));
         at_most(&mut storage.reader.ahead_bytes_max, self.reads() / 2);
         at_most(&mut storage.reader.index_bytes_max, self.reads() / 4);
         at_most(&mut storage.cleaner.map_bytes_max, self.key_map());
@@ -192,7 +197,7 @@ impl fmt::Display for Memory {
              {} for topics and partitions, {} for producers, {} for groups and offsets, {} for their members; a request \
              may have {} MiB",
             self.allowed / MIB,
-            of_node(self.records),
+            of_node(self.records.max(self.burst)),
             of_node(self.requests()),
             of_node(self.answers()),
             of_node(self.reads()),
@@ -257,6 +262,22 @@ mod tests {
             assert!(
                 u64::from(config.kafka.connections_max) * CONNECTION_BYTES * shards as u64 <= mib * MIB / 3
             );
+        }
+    }
+
+    #[test]
+    fn a_burst_has_the_memory_that_it_asks_for_as_far_as_there_is_any() {
+        for (mib, backlog_mib) in [(64 << 10, 1024..=1024), (4 << 10, 130..=170), (200, 3..=8)] {
+            let mut config = Config::default();
+            config.storage.burst_bytes = Some(2048 * MIB);
+            let memory = Memory::plan(&config, Some(mib * MIB), 2);
+            let mut storage = memory.bound(&config).storage.of_shard(ShardId(0), 2, 7);
+            memory.bound_storage(&mut storage);
+            let backlog = storage.journal.backlog_bytes_max as u64;
+            assert!(backlog_mib.contains(&(backlog / MIB)), "{mib} MiB: {backlog}");
+            assert!(backlog < storage.unmoved_bytes_soft, "a burst is not throttled");
+            assert!(storage.unmoved_bytes_soft < storage.unmoved_bytes_max);
+            assert!(storage.unmoved_bytes_max <= memory.load / 8 * 3);
         }
     }
 

@@ -396,6 +396,11 @@ pub struct Storage {
     pub journal_file_bytes: u64,
     /// Size of the in-memory cache of recent records, in bytes. This is the total for all shards.
     pub tail_bytes: u64,
+    /// Memory for acknowledged records of `durability: replicated` that the disk has not taken yet, in bytes. This is
+    /// the total for all shards. With `None`, each shard has 64 MiB.
+    pub burst_bytes: Option<u64>,
+    /// The bulk that the disk is given at a time beside small durable appends, in bytes, or `None` to learn it.
+    pub disk_window_bytes: Option<u64>,
     /// Maximum delay before records are flushed, for topics with `durability: replicated`.
     pub flush_interval: Duration,
     /// What to do if startup recovery finds damage in journal data that was already flushed.
@@ -579,6 +584,8 @@ impl Default for Config {
                 journal_bytes_max: 2 << 30,
                 open_files_max: 16_384,
                 compaction_bytes_per_second: 64 << 20,
+                burst_bytes: None,
+                disk_window_bytes: None,
             },
             kafka: Kafka {
                 listeners: Vec::new(),

@@ -62,12 +62,15 @@ impl Storage {
         // Batches that are not yet in segments cannot leave memory. Bulk waits there until its journal file is full, so
         // a busy shard may exceed its share of the memory for recent records.
         let unmoved_bytes = tail_bytes.max(self.tail_bytes.min(4 * self.journal_file_bytes));
+        let burst_bytes = self.burst_bytes.map_or(0, |all| share(all, shards));
+        journal.backlog_bytes_max =
+            journal.backlog_bytes_max.max(usize::try_from(burst_bytes).unwrap_or(usize::MAX));
         let mut defaults = StorageConfig::new(journal);
         defaults.cleaner.map_bytes_max = KEY_MAP_BYTES_MAX;
         StorageConfig {
             tail_bytes_max: tail_bytes,
-            unmoved_bytes_soft: unmoved_bytes / 2,
-            unmoved_bytes_max: unmoved_bytes.max(2 * u64::from(self.batch_bytes_max())),
+            unmoved_bytes_soft: unmoved_bytes / 2 + burst_bytes,
+            unmoved_bytes_max: unmoved_bytes.max(2 * u64::from(self.batch_bytes_max())) + burst_bytes,
             checkpoint_bytes,
             journal_bytes_max: self.journal_bytes_max_of_shard(shards),
             compaction_bytes_per_second: self.compaction_bytes_per_second_of_shard(shards),

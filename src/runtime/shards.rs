@@ -8,7 +8,7 @@ use highwater_shards::ids::ShardId;
 use highwater_shards::log::storage::{Owned, StorageConfig};
 use highwater_shards::reactor::boot::{Listen, ShardExit, ShardSetup};
 use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
-use highwater_shards::shard::{Shard, ShardConfig};
+use highwater_shards::shard::{Fairness, Shard, ShardConfig};
 
 use super::data_dir::DataDir;
 use super::fronts::{Fronts, Protocol};
@@ -21,6 +21,8 @@ use crate::metadata::image::Image;
 const IN_FLIGHT_MAX: usize = 256;
 /// Maximum number of operations that one shard has in flight to other shards.
 const REMOTE_OPS_MAX: usize = 65_536;
+/// The bulk that one turn of a shard's loop appends. Checking and copying it takes about a quarter of a millisecond.
+const TURN_BYTES: usize = 512 << 10;
 
 pub(super) fn shard_setups(
     config: &Config,
@@ -60,6 +62,9 @@ pub(super) fn shard_setups(
     };
     let producer_expiry = config.cluster.client_limits.producer_id_expiration;
     let scrub_interval = config.storage.scrub_interval;
+    let mut fairness = Fairness::default();
+    fairness.turn_bytes = TURN_BYTES;
+    fairness.disk_window_bytes = config.storage.disk_window_bytes.map(|bytes| bounded(bytes) as usize);
     let mut owned = vec![BTreeSet::new(); count];
     for (partition, shard) in image.local_shards() {
         if let Some(owned) = owned.get_mut(usize::from(shard.0)) {
@@ -100,6 +105,7 @@ pub(super) fn shard_setups(
                 Shard::new(shard_config, fronts)
                     .with_producer_expiry(producer_expiry)
                     .with_repair(scrub_interval)
+                    .with_fairness(fairness)
                     .within(memory.of_connections())
                     .with_producer_bytes_max(memory.of_producers())
             }),

@@ -163,12 +163,12 @@ impl fmt::Display for FileName {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OpNo(pub u64);
 
-/// Who waits for a [`DiskOp::Read`]. The operation's number carries it, so that a driver can choose how to read.
+/// Who waits for a [`DiskOp`]. The operation's number carries it, so that a driver can choose how and when to run it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Purpose {
-    /// The log's own work: recovery, truncation and compaction.
+    /// The log's own work: recovery, moves, truncation and checkpoints.
     Background = 0,
-    /// The scrubber and repairs, which must see what is on the disk and not a cached copy.
+    /// The scrubber, repairs and compaction, for which nobody waits. They see the disk and not a cached copy.
     Check = 1,
     /// A replica that catches up or repairs itself. It reads each batch once.
     Replica = 2,
@@ -384,6 +384,9 @@ pub enum DiskOp {
         op: OpNo,
     },
 }
+
+/// The bulk that a disk is given at a time beside small durable appends, until a better figure is known.
+pub(crate) const DISK_WINDOW_BYTES: usize = 256 * 1024;
 
 /// Maximum number of parts in one [`DiskOp::Put`]: the limit of one vectored write.
 pub const PUT_PARTS_MAX: usize = 1024;

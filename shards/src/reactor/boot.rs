@@ -6,10 +6,11 @@
 
 #![expect(clippy::disallowed_methods, reason = "driver: waits for a port that is being given back")]
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{OwnedFd, RawFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -23,7 +24,7 @@ pub use super::lifecycle::{ShardExit, StartError};
 use super::mailbox::{Doorbell, Full, Receiver, Sender, mailbox};
 use super::outside::Gate;
 use super::places::{Places, Shares};
-use super::uring::{self, KernelUse, LinkConfig, Mailboxes, Spin, Start};
+use super::uring::{self, Device, KernelUse, LinkConfig, Mailboxes, Seat, Spin, Start};
 use crate::front::Front;
 use crate::ids::ShardId;
 use crate::mail::{ShardMail, ToControl};
@@ -261,11 +262,12 @@ pub fn start_on<M: Machine + 'static>(
     let (sockets, addresses) = bind_all(&setups, shares.backlog)?;
     let resources = |error| StartError::Resources { error };
     let control = Arc::new(Doorbell::new().map_err(resources)?);
-    let doorbells: Vec<_> =
+    let doorbells: Arc<[_]> =
         (0..count).map(|_| Doorbell::new().map(Arc::new)).collect::<io::Result<_>>().map_err(resources)?;
     let (mails, links) = connect::<M::Front>(&doorbells, &control);
     let gates: Vec<Gate> = mails.iter().map(|mail| mail.gate.clone()).collect();
     let (exits_sender, exits) = mpsc::channel();
+    let mut devices = BTreeMap::new();
     let mut threads = Vec::with_capacity(count);
     let mut starting = Vec::with_capacity(count);
     for ((setup, listeners), mail) in setups.into_iter().zip(sockets).zip(mails) {
@@ -277,7 +279,10 @@ pub fn start_on<M: Machine + 'static>(
             go: Some(go_sender),
             doorbell: Arc::clone(&mail.doorbell),
         });
+        let device =
+            devices.entry(device_of(&setup.journal_dir)).or_insert_with(|| Arc::new(Device::new(count)));
         let start = Start {
+            seat: Seat { device: Arc::clone(device), doorbells: Arc::clone(&doorbells) },
             shard: setup.shard,
             core: setup.core,
             journal_dir: setup.journal_dir,
@@ -314,6 +319,12 @@ pub fn start_on<M: Machine + 'static>(
         exits: Exits { channel: exits, tied: Vec::new() },
         threads,
     })
+}
+
+/// Returns the number of the file system on which `dir` is or will be created.
+fn device_of(dir: &Path) -> Option<u64> {
+    let dir = std::path::absolute(dir).ok()?;
+    dir.ancestors().find_map(|dir| rustix::fs::stat(dir).ok()).map(|stat| stat.st_dev)
 }
 
 /// A handle to a shard that was launched but is not serving yet. Dropping the handle ends the shard.

@@ -19,7 +19,7 @@ use crate::mail::{Answer, Op, ReplyTo, ShardMail, Token};
 use crate::observation::Observation;
 
 /// The reserved shard id used as the sender of operations from non-shard threads.
-pub(super) const OUTSIDE: ShardId = ShardId(u16::MAX);
+pub(super) const OUTSIDE: ShardId = ShardId::OUTSIDE;
 
 /// Maximum number of messages from other threads that a shard handles per event loop iteration.
 const TURN_MAX: usize = 1024;

@@ -22,6 +22,8 @@ use std::time::Duration;
 pub use config::{ReplicationConfig, ShardMemory};
 pub use io::{ClientInput, FatalReason, Input, Output, PeerInput};
 pub use look::ReplicaLook;
+#[doc(hidden)]
+pub use replicas::Fairness;
 
 use crate::front::{Certified, ClientCertificate, Front};
 use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId};
@@ -99,6 +101,20 @@ pub trait Machine {
     /// Returns the memory limit in bytes for large requests, see [`ShardMemory::requests_bytes_max`].
     fn requests_bytes_max(&self) -> usize {
         usize::MAX
+    }
+
+    /// Returns until when the node's disk must stay free for small durable appends.
+    #[doc(hidden)]
+    fn hurried_until(&self) -> Instant {
+        Instant::ZERO
+    }
+
+    /// Tells the state machine how much bulk the disk takes without a noticeable delay, as the driver has `learnt`.
+    /// Returns the figure to use instead, if one is configured.
+    #[doc(hidden)]
+    fn agree_on_disk_window(&mut self, learnt: usize) -> Option<usize> {
+        let _ = learnt;
+        None
     }
 
     /// Returns a detailed report on the shard's state, for operators. The driver fills in [`Observation::busy`].
@@ -238,6 +254,15 @@ impl<F: Front> Shard<F> {
         self
     }
 
+    /// Sets the sizes by which the shard tells quiet writers from bulk.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_fairness(mut self, fairness: Fairness) -> Self {
+        self.replicas.shares.fairness = fairness;
+        fairness.disk_window_bytes.into_iter().for_each(|bytes| self.replicas.set_disk_window(bytes));
+        self
+    }
+
     fn on_control(&mut self, message: FromControl<F::View, F::Reply>) {
         match message {
             FromControl::Delta { revision, view, assign, unassign } => {
@@ -373,7 +398,10 @@ impl<F: Front> Shard<F> {
                     // Followers get their part of the new room before the queued appends do.
                     self.replication.on_log_progress(replicas);
                 }
-                StorageEvent::BacklogCleared => replicas.release_held(),
+                StorageEvent::BacklogCleared => {
+                    replicas.release_held();
+                    self.replication.release_acks();
+                }
                 StorageEvent::Room => tracing::info!(shard = %self.config.shard, "disk no longer full"),
                 StorageEvent::Started { slot, start } => replicas.on_started(slot, start),
                 StorageEvent::Read { ticket, result } => {
@@ -527,6 +555,16 @@ impl<F: Front> Machine for Shard<F> {
 
     fn requests_bytes_max(&self) -> usize {
         self.memory.requests_bytes_max
+    }
+
+    fn hurried_until(&self) -> Instant {
+        self.replicas.hurried_until()
+    }
+
+    fn agree_on_disk_window(&mut self, learnt: usize) -> Option<usize> {
+        let configured = self.replicas.shares.fairness.disk_window_bytes;
+        self.replicas.set_disk_window(configured.unwrap_or(learnt));
+        configured
     }
 
     fn observe(&mut self, now: Instant) -> Observation {

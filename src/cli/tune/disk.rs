@@ -23,6 +23,7 @@ use crate::error::{ExitStatus, Failure};
 use crate::store::direct::{BLOCK, Block, DirectFile};
 
 const MIB: u64 = 1 << 20;
+const WINDOW_STEP: u64 = 64 << 10;
 /// Maximum size of the test file. The file is also limited to a quarter of the free space.
 const FILE_BYTES_MAX: u64 = 1024 * MIB;
 /// Number of large writes that the test keeps in flight, to mimic a shard's journal.
@@ -36,8 +37,8 @@ pub struct Measured {
     pub flush_us_p99: u64,
 }
 
-/// Settings for the configuration's `storage` section, as `(key, value in MiB)` pairs.
-pub type Settings = [(&'static str, u64); 3];
+/// Settings for the configuration's `storage` section, as `(key, value in bytes)` pairs.
+pub type Settings = [(&'static str, u64); 4];
 
 impl DiskArgs {
     pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
@@ -47,7 +48,7 @@ impl DiskArgs {
         })?;
         let settings = settings(&measured, config.storage.journal_file_bytes);
         let text = if self.common.json {
-            let storage: Value = settings.iter().map(|(key, mib)| (*key, mib * MIB)).collect();
+            let storage: Value = settings.iter().copied().collect();
             pretty(&json!({ "measured": measured, "storage": storage }))
         } else {
             let (mib, Measured { flush_us_median, flush_us_p99, .. }) =
@@ -135,6 +136,7 @@ fn write_for(
 /// - `journal_bytes_max` is four times `checkpoint_bytes`. Both are lowered if the journal would otherwise take more
 ///   than a tenth of the disk.
 /// - `compaction_bytes_per_second` is an eighth of the disk's bandwidth.
+/// - `disk_window_bytes` is what the disk writes in the time of three small durable writes, and at least in 1 ms.
 ///
 /// The journal file size is left unchanged: it limits the batch size, and all nodes must have the same batch size
 /// limit.
@@ -145,11 +147,17 @@ pub fn settings(measured: &Measured, journal_file_bytes: u64) -> Settings {
         .clamp(128, 4096)
         .min(measured.disk_bytes / MIB / 40)
         .max(journal_file_bytes.div_ceil(MIB));
+    let window = measured.bytes_per_second / 1000 * (3 * measured.flush_us_median).max(1000) / 1000;
     [
-        ("checkpoint_bytes", checkpoint),
-        ("journal_bytes_max", 4 * checkpoint),
-        ("compaction_bytes_per_second", (speed / 8).max(1)),
+        ("checkpoint_bytes", checkpoint * MIB),
+        ("journal_bytes_max", 4 * checkpoint * MIB),
+        ("compaction_bytes_per_second", (speed / 8).max(1) * MIB),
+        ("disk_window_bytes", window.clamp(MIB / 8, 16 * MIB) / WINDOW_STEP * WINDOW_STEP),
     ]
+}
+
+fn shown(bytes: u64) -> String {
+    if bytes.is_multiple_of(MIB) { format!("{}MiB", bytes / MIB) } else { format!("{}KiB", bytes / 1024) }
 }
 
 /// Returns the YAML `text` with `settings` written into its `storage` section. Other lines and all comments are
@@ -167,7 +175,7 @@ pub fn with_settings(text: &str, settings: &Settings) -> String {
             |entry: &&str| settings.iter().all(|(key, _)| !entry.trim().starts_with(&format!("{key}:")));
         let kept = inline.trim().split_terminator(',').filter(stays).map(String::from);
         let entries: Vec<_> =
-            kept.chain(settings.iter().map(|(key, mib)| format!(" {key}: {mib}MiB"))).collect();
+            kept.chain(settings.iter().map(|(key, bytes)| format!(" {key}: {}", shown(*bytes)))).collect();
         *line = format!("storage: {{{}}}{}", entries.join(",").trim(), &line[old.len()..]);
         return lines.join("\n") + "\n";
     }
@@ -175,13 +183,14 @@ pub fn with_settings(text: &str, settings: &Settings) -> String {
         lines.push("storage:".into());
         lines.len() - 1
     });
-    for (key, mib) in settings {
+    for (key, bytes) in settings {
+        let size = shown(*bytes);
         let filled = (head + 1..lines.len()).filter(|&at| !code(&lines[at]).is_empty());
         let section: Vec<usize> = filled.take_while(|&at| indent_of(&lines[at]) > 0).collect();
         let start = format!("{}{key}:", " ".repeat(section.first().map_or(2, |&at| indent_of(&lines[at]))));
         match section.iter().find(|&&at| lines[at].starts_with(&start)) {
-            Some(&at) => lines[at] = format!("{start} {mib}MiB{}", &lines[at][code(&lines[at]).len()..]),
-            None => lines.insert(section.last().unwrap_or(&head) + 1, format!("{start} {mib}MiB")),
+            Some(&at) => lines[at] = format!("{start} {size}{}", &lines[at][code(&lines[at]).len()..]),
+            None => lines.insert(section.last().unwrap_or(&head) + 1, format!("{start} {size}")),
         }
     }
     lines.join("\n") + "\n"

@@ -28,8 +28,12 @@ const FILES: [(&str, &str, &str); 16] = [
     ("sys/block/sdz/queue/scheduler", "none [mq-deadline]", "none"),
 ];
 
-const SETTINGS: Settings =
-    [("checkpoint_bytes", 128), ("journal_bytes_max", 512), ("compaction_bytes_per_second", 9)];
+const SETTINGS: Settings = [
+    ("checkpoint_bytes", 128 << 20),
+    ("journal_bytes_max", 512 << 20),
+    ("compaction_bytes_per_second", 9 << 20),
+    ("disk_window_bytes", 192 << 10),
+];
 
 struct Tree(PathBuf);
 
@@ -196,10 +200,10 @@ fn a_configuration_keeps_its_comments_and_mode_or_stays_unchanged() {
     };
     let old = "storage: # ours\n# why\n    journal_bytes_max: 8GiB  # large\n\nlog:\n  level: warn";
     let new = "storage: # ours\n# why\n    journal_bytes_max: 512MiB  # large\n    checkpoint_bytes: 128MiB\n    \
-               compaction_bytes_per_second: 9MiB\n\nlog:\n  level: warn\n";
+               compaction_bytes_per_second: 9MiB\n    disk_window_bytes: 192KiB\n\nlog:\n  level: warn\n";
     assert_eq!(write(old), (true, new.into()));
     let new = "storage: {data_dir: d, checkpoint_bytes: 128MiB, journal_bytes_max: 512MiB, \
-               compaction_bytes_per_second: 9MiB} # ours\n";
+               compaction_bytes_per_second: 9MiB, disk_window_bytes: 192KiB} # ours\n";
     assert_eq!(write("storage: {journal_bytes_max: 8GiB, data_dir: d} # ours"), (true, new.into()));
     assert_eq!(write("{storage: {data_dir: d}}"), (false, "{storage: {data_dir: d}}".into()));
 }

@@ -69,6 +69,24 @@ pub(super) const KEYS: &[Key] = &[
         ]
     ),
     key!(
+        "storage.burst_bytes",
+        Or("none", size(MIB, 1024 * GIB, 1)),
+        |c| c.storage.burst_bytes,
+        [
+            "Memory in which acknowledged records of `durability: replicated` may wait for the disk, shared equally by the",
+            "shards. If all their replicas crash at once, these records are lost. `none`: 64MiB for each shard.",
+        ]
+    ),
+    key!(
+        "storage.disk_window_bytes",
+        Or("auto", size(64 << 10, 64 * MIB, 4096)),
+        |c| c.storage.disk_window_bytes,
+        [
+            "How much bulk and background work the disk is given at a time while small `fsync` appends are about. Less keeps",
+            "those faster, more keeps the rest faster. `auto`: the node learns it; `highwater tune disk` measures it.",
+        ]
+    ),
+    key!(
         "storage.flush_interval_ms",
         ms(1, 60_000),
         |c| c.storage.flush_interval,

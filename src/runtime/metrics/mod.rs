@@ -506,6 +506,17 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
             out.latencies(name, &[("shard", shard)], recorded, 1);
         }
     }
+    let name = "highwater_turn_cpu_seconds";
+    out.family(
+        name,
+        Kind::Histogram,
+        "Processor time of a turn of the shard's loop. New requests wait for its end.",
+    );
+    for (shard, stats) in &up {
+        if let Some(recorded) = &stats.turn_times {
+            out.latencies(name, &[("shard", shard)], recorded, 1);
+        }
+    }
     let name = "highwater_flush_seconds";
     out.family(name, Kind::Histogram, "From handing a synced write to the disk to its completion.");
     for (shard, stats) in &up {

@@ -122,6 +122,7 @@ fn snapshot() -> Snapshot {
         },
         append_latency: latencies(&[30_000, 30_000, 700_000, 20_000_000_000]),
         flush_latency: latencies(&[]),
+        turn_times: latencies(&[]),
         partitions: vec![partition(1, 0), partition(2, 0), partition(99, 0)],
         ..ShardStats::default()
     };
@@ -459,6 +460,7 @@ fn the_manual_lists_every_metric() {
     let shard = snapshot.shards[0].1.as_mut().unwrap();
     shard.logins = vec![LoginStats { mechanism: "PLAIN", accepted: 1, failed: 0 }];
     shard.flush_latency = latencies(&[100]);
+    shard.turn_times = latencies(&[100]);
     let text = render_now(&snapshot);
     let mut rows = BTreeSet::new();
     for family in text.split("# HELP ").skip(1) {

@@ -1,6 +1,6 @@
 //! The admin page's view of all cores: their busiest partitions and append latencies.
 
-use highwater_shards::observation::Trace;
+use highwater_shards::observation::{TURN_BOUNDS, Trace};
 use serde_json::{Value, json};
 
 use super::query::{CoreDetail, Query, ReplicaFigures};
@@ -10,13 +10,22 @@ use crate::metadata::image::Image;
 impl Page {
     pub async fn cores(&self) -> String {
         let image = self.local.image();
-        let answers = self.ask_all(&image, Query::Cores).await;
+        let (answers, turns) =
+            tokio::join!(self.ask_all(&image, Query::Cores), self.ask_all(&image, Query::Turns));
         off_core(move || {
-            let (nodes, missing) = answers.decode::<Vec<CoreDetail>>();
+            let ((nodes, missing), turns) =
+                (answers.decode::<Vec<CoreDetail>>(), turns.decode::<Vec<Vec<u64>>>().0);
             let nodes = nodes.iter().map(|(id, cores)| {
-                json!({ "id": id, "cores": Value::from_iter(cores.iter().map(|one| core(&image, one))) })
+                let cores = cores.iter().enumerate().map(|(shard, one)| {
+                    let mut row = core(&image, one);
+                    row["turns"] = json!(turns.get(id).and_then(|shards| shards.get(shard)));
+                    row
+                });
+                json!({ "id": id, "cores": Value::from_iter(cores) })
             });
-            json!({ "nodes": Value::from_iter(nodes), "missing": missing }).to_string()
+            let bounds = TURN_BOUNDS.map(|bound| bound.as_micros());
+            json!({ "nodes": Value::from_iter(nodes), "missing": missing, "turn_bounds_us": bounds })
+                .to_string()
         })
         .await
     }

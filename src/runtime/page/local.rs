@@ -111,6 +111,7 @@ impl Local {
             }
             Query::Repair(_) => unreachable!("it was answered above"),
             Query::Cores => seal(SCHEMA, &sample.cores),
+            Query::Turns => seal(SCHEMA, &sample.turns),
             Query::Topics => off_core(move || seal(SCHEMA, &topics(&sample))).await,
             Query::Replicas(ids) => {
                 off_core(move || {

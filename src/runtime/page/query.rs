@@ -33,6 +33,8 @@ pub enum Query {
     Damage,
     /// Requests the same from the shards themselves, after they have taken the order, if there is one.
     Repair(Option<RepairOrder>),
+    /// Requests each shard's recent turns, counted as in `Observation::turns`.
+    Turns,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

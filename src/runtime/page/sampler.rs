@@ -37,6 +37,7 @@ pub struct Sample {
     pub streams: Vec<StreamFigures>,
     pub replicas: BTreeMap<PartitionId, ReplicaFigures>,
     pub repairs: Vec<RepairStats>,
+    pub turns: Vec<Vec<u64>>,
 }
 
 pub struct Sampler {
@@ -158,6 +159,7 @@ impl Sample {
         });
         self.replicas.extend(replicas.into_iter().map(|replica| (replica.state.partition, replica)));
         self.repairs.push(new.repair.clone());
+        self.turns.push(new.turns.iter().zip(old.turns).map(|(new, old)| new.saturating_sub(old)).collect());
         for &to in &new.streams {
             let is_same = |old: &&Stream| (old.node, old.shard) == (to.node, to.shard);
             let sent = old.streams.iter().find(is_same).unwrap_or(&to).bytes_sent;

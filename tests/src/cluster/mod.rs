@@ -18,7 +18,7 @@ pub mod transactions;
 use std::time::Duration;
 
 use highwater_shards::log::journal::OnDamage;
-use highwater_shards::shard::Shard;
+use highwater_shards::shard::{Fairness, Shard};
 
 use crate::front::{SimFront, SimWire};
 pub use crate::net::{index_of, node_id};
@@ -54,7 +54,15 @@ impl Builder for ClusterBuilder {
             config.replication.catch_up_bytes_per_second = Some(u64::from(plan.config.value_max) * 1000);
         }
         let scrub_every = r.chance(700).then(|| Duration::from_millis(r.range(300..5000)));
-        Shard::new(config, plan.front).with_repair(scrub_every)
+        let mut fairness = Fairness::default();
+        if r.chance(300) {
+            // Some of the clients then count as bulk, which waits for its turns and for flushes.
+            let record = plan.config.value_max as usize;
+            fairness.modest_bytes = (record * *r.pick(&[1, 8, 40])) as u64;
+            (fairness.small_bytes, fairness.turn_bytes) = (record + 100, record * *r.pick(&[1, 10]));
+            fairness.disk_window_bytes = Some(record * *r.pick(&[1, 10]));
+        }
+        Shard::new(config, plan.front).with_repair(scrub_every).with_fairness(fairness)
     }
 
     fn to_look_into(machine: &Shard<SimFront>) -> Option<&Shard<SimFront>> {

@@ -326,6 +326,14 @@ impl Journal {
         self.writer.as_ref().is_some_and(|writer| writer.is_overloaded(chunk::ENTRY_HEADER_BYTES + len))
     }
 
+    pub(super) fn flush_soon(&mut self) {
+        self.running().into_iter().for_each(Writer::flush_soon);
+    }
+
+    pub(super) fn lacks_space(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.lacks_space())
+    }
+
     /// Whether the last attempt to create a journal file failed. If so, the journal is refusing entries or soon will.
     pub fn cannot_grow(&self) -> bool {
         self.writer.as_ref().is_some_and(|writer| writer.cannot_grow())

@@ -694,8 +694,12 @@ impl Writer {
 
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.flush_at().is_some_and(|at| at <= now) {
-            self.wanted = self.sequence - 1;
+            self.flush_soon();
         }
+    }
+
+    pub fn flush_soon(&mut self) {
+        self.wanted = self.sequence - 1;
     }
 
     pub fn stop(&mut self) {
@@ -806,6 +810,10 @@ impl Writer {
     pub fn is_overloaded(&self, need: usize) -> bool {
         let bytes_max = self.config.backlog_bytes_max.saturating_mul(OVERLOAD_FACTOR);
         self.unflushed_bytes > 0 && self.unflushed_bytes + need > bytes_max
+    }
+
+    pub fn lacks_space(&self) -> bool {
+        self.room_at.is_some() || self.cannot_grow()
     }
 
     pub fn cannot_grow(&self) -> bool {

@@ -392,7 +392,7 @@ impl Storage {
         let last = &mut self.last_op;
         let op = job.cleaning.poll_op(&mut || {
             *last += 1;
-            OpNo(*last)
+            OpNo(*last).with_purpose(crate::log::disk::Purpose::Check)
         });
         self.ops.extend(op);
         if job.cleaning.outcome().is_none() {

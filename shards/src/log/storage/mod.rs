@@ -454,11 +454,26 @@ impl Storage {
     /// - Too many bytes in the journal are not flushed yet.
     /// - Too many bytes are not yet written to segments. This case also switches segment writes to full speed.
     /// - The journal has reached its size limit, or a required checkpoint is still pending.
-    pub(crate) fn is_overloaded(&mut self, len: usize) -> bool {
-        // The last of the room is left to followers, offset commits and retention.
-        let reserved = self.config.journal.backlog_bytes_max.min(self.config.unmoved_bytes_max as usize) / 16;
-        self.check_debt(len as u64, reserved as u64) == Err(AppendRefused::Overloaded)
+    pub(crate) fn is_overloaded(&mut self, len: usize, is_modest: bool) -> bool {
+        // The last of the room is left to followers, offset commits and retention, and as much again to modest writers.
+        let reserves = if is_modest { 1 } else { 2 };
+        let reserved = (reserves * self.reserve()) as usize;
+        self.check_debt(len as u64, reserves) == Err(AppendRefused::Overloaded)
             || self.journal.as_ref().is_some_and(|journal| journal.is_overloaded(len + reserved))
+    }
+
+    fn reserve(&self) -> u64 {
+        (self.config.journal.backlog_bytes_max as u64).min(self.config.unmoved_bytes_max) / 16
+    }
+
+    /// Flushes what has been appended without waiting for the flush interval.
+    pub(crate) fn flush_soon(&mut self) {
+        self.journal.iter_mut().for_each(|journal| journal.flush_soon());
+    }
+
+    /// Whether a full disk may keep appended records from being flushed.
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.journal.as_ref().is_some_and(|journal| journal.lacks_space())
     }
 
     /// Returns the journal position that must be flushed to make all appends so far durable.
@@ -467,13 +482,15 @@ impl Storage {
     }
 
     /// Refuses an append of `len` bytes if segment writes lag too far behind, or if the journal has reached its size
-    /// limit. `reserved` is the headroom to leave below these limits, in bytes.
-    fn check_debt(&mut self, len: u64, reserved: u64) -> Result<(), AppendRefused> {
+    /// limit. The append must leave this many `reserves` free below these limits.
+    fn check_debt(&mut self, len: u64, reserves: u64) -> Result<(), AppendRefused> {
+        let reserved = reserves * self.reserve();
         let journal = self.journal.as_ref().ok_or(AppendRefused::NotReady)?;
         let has_room =
             self.unmoved_bytes == 0 || self.unmoved_bytes + len + reserved <= self.config.unmoved_bytes_max;
         self.is_pressed = !has_room;
-        let live_max = self.config.journal_bytes_max - reserved.min(self.config.journal_bytes_max / 16);
+        let live_max =
+            self.config.journal_bytes_max - reserved.min(reserves * (self.config.journal_bytes_max / 16));
         if has_room && journal.live_bytes() < live_max && !self.checkpoints.is_needed() {
             return Ok(());
         }

@@ -17,6 +17,8 @@ use crate::log::segment::index::NO_TIMESTAMP;
 const PART_BYTES_MIN: usize = 4096;
 /// Largest size of one write, in bytes, unless a single batch is larger.
 const PUT_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// A write takes no further batch once this many bytes were copied for it, because that holds up the shard.
+const COPIED_BYTES_MAX: usize = 256 * 1024;
 /// Number of pending index entries that triggers an index write. Closing the segment also writes the pending entries.
 const INDEX_PUT_ENTRIES: usize = 16;
 
@@ -44,6 +46,7 @@ pub(super) struct Limits {
 struct Gather {
     parts: Vec<Bytes>,
     buffer: BytesMut,
+    copied: usize,
 }
 
 impl Gather {
@@ -51,16 +54,17 @@ impl Gather {
         self.buffer.put_slice(&frame_header(seed, batch));
         if batch.len() < PART_BYTES_MIN {
             self.buffer.put_slice(batch);
+            self.copied += batch.len();
         } else {
             self.parts.push(self.buffer.split().freeze());
             self.parts.push(batch.clone());
         }
     }
 
-    /// Whether another batch can be added without exceeding the maximum number of iovecs in one write.
+    /// Whether another batch can be added without exceeding the maximum number of iovecs in one write, or the limit on copies.
     fn has_room(&self) -> bool {
         // A large batch adds two parts, and `finish` may add one more.
-        self.parts.len() + 3 <= PUT_PARTS_MAX
+        self.parts.len() + 3 <= PUT_PARTS_MAX && self.copied < COPIED_BYTES_MAX
     }
 
     fn finish(mut self) -> Vec<Bytes> {

@@ -31,7 +31,7 @@ use crate::shard::{ClientInput, Input, Machine, PeerInput};
 use crate::time::Instant;
 
 /// A frame with at least this many bytes still to arrive gets its own receive buffer instead of the shared buffers.
-const BULK: usize = 64 * 1024;
+pub(super) const BULK: usize = 64 * 1024;
 /// Maximum size in bytes of the buffer that receives the ciphertext of a large frame. This size fits in the CPU cache.
 const RECORDS_BYTES_MAX: usize = 256 * 1024;
 
@@ -126,6 +126,8 @@ pub(super) struct Conn {
     pub cancelled: bool,
     /// Whether this connection may receive. The state machine sets this with [`crate::shard::Output::Receive`].
     pub receive_on: bool,
+    /// Whether frames of the connection wait for a later turn of the loop, so that it receives no more for now.
+    pub is_held: bool,
     /// Whether large frames are expected. This is true if the last complete frame was large, or the incoming one is.
     pub bulky: bool,
     /// The bytes reserved for the incoming frame from the shard's memory budget ([`Intake`]).

@@ -6,6 +6,8 @@
 //! - converts the state machine's outputs into io_uring operations;
 //! - calls `io_uring_enter` once, to submit these operations and wait for the next completion.
 //!
+//! A turn that has used its budget leaves the remaining completions and frames to the next (`turns.rs`, `backlog.rs`).
+//!
 //! Only a few small sends bypass io_uring. They are made earlier in the turn, by direct system calls.
 //!
 //! The loop contains no protocol logic and inspects only three kinds of control message. It stops accepting connections
@@ -13,6 +15,7 @@
 
 #![expect(unsafe_code, reason = "driver: the kernel writes the eventfd's count into this loop's memory")]
 
+use std::collections::VecDeque;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,12 +25,15 @@ use io_uring::{opcode, types};
 use tracing::{error, info};
 
 use super::accept::Listeners;
-use super::files::{Files, Journal, Partitions};
+use super::backlog::Backlog;
+use super::conn::Event;
+use super::files::{Files, Journal, Partitions, Seat};
 use super::guarded::Guarded;
 use super::links::{Entrance, LinkConfig, Links};
 use super::post::{Came, Post};
 use super::ring::{Completion, Kind, Ring, Tag, Wait};
 use super::spin::Spinner;
+use super::turns::{Turns, is_spent};
 use crate::front::{CloseReason, Front as _};
 use crate::ids::{ConnId, ShardId};
 use crate::mail::{FromControl, ToControl};
@@ -47,6 +53,12 @@ const TEARDOWN_MAX: Duration = Duration::from_secs(5);
 /// forever.
 const ROUNDS: usize = 2;
 
+/// The number of completions or small events between two looks at the clock.
+const STRIDE: usize = 8;
+
+/// The kernel has used a turn's budget before it begins if it has copied this much from sockets.
+const RECEIVED_BYTES_MAX: usize = 512 * 1024;
+
 #[derive(Clone, Copy, Default, Debug)]
 struct LoopCounters {
     turns: u64,
@@ -63,6 +75,7 @@ pub(super) struct Parts<M: Machine> {
     pub listeners: Vec<OwnedFd>,
     pub journal: Journal,
     pub partitions: Partitions,
+    pub seat: Seat,
     pub post: Post<M::Front>,
     pub spinner: Spinner,
 }
@@ -75,7 +88,13 @@ pub(super) struct Driver<M: Machine> {
     files: Files,
     post: Post<M::Front>,
     spinner: Spinner,
-    completions: Vec<Completion>,
+    /// The completions that are reaped and not yet handled.
+    completions: VecDeque<Completion>,
+    backlog: Backlog,
+    /// The bytes that the kernel has received in this turn, and whether the last turn left its large frames waiting.
+    received: usize,
+    has_put_off: bool,
+    turns: Turns,
     /// The memory into which the kernel writes the eventfd's count.
     eventfd_count: Box<u64>,
     eventfd_armed: bool,
@@ -102,10 +121,14 @@ impl<M: Machine> Driver<M> {
             links,
             machine,
             listeners: Listeners::new(parts.listeners),
-            files: Files::new(parts.journal, parts.partitions),
+            files: Files::new(parts.journal, parts.partitions, parts.shard, parts.seat),
             post: parts.post,
             spinner: parts.spinner,
-            completions: Vec::new(),
+            completions: VecDeque::new(),
+            backlog: Backlog::default(),
+            received: 0,
+            has_put_off: false,
+            turns: Turns::new(parts.shard),
             eventfd_count: Box::new(0),
             eventfd_armed: false,
             wall_clock_due: Instant::ZERO,
@@ -156,14 +179,20 @@ impl<M: Machine> Driver<M> {
     /// stopped or failed.
     pub fn turn(&mut self, now: Instant) -> Option<ShardExit> {
         self.counters.turns += 1;
+        (self.files.now, self.received) = (now, 0);
         if self.wall_clock_due <= now {
             self.wall_clock_due = now + WALL_CLOCK_EVERY;
             self.machine.set_wall_clock(now, clock::wall_ms());
+            self.files.agree_on_window(|learnt| self.machine.agree_on_disk_window(learnt));
         }
-        self.reap(now);
+        // New input waits in the kernel while small frames are left over.
+        if self.backlog.small.is_empty() {
+            self.reap(now);
+        }
         self.links.on_time(&mut self.ring, now);
-        for _ in 0..ROUNDS {
-            self.feed(now);
+        for round in 0..ROUNDS {
+            self.feed(now, round == 0);
+            self.files.hurry(self.machine.hurried_until());
             while let Some(output) = self.machine.poll_output() {
                 self.carry_out(output);
             }
@@ -172,17 +201,22 @@ impl<M: Machine> Driver<M> {
                 break;
             }
         }
+        self.files.dispatch(&mut self.ring);
         self.listeners.arm(&mut self.ring, now);
         self.post.flush(&mut self.ring);
         if self.machine.has_panicked() { Some(ShardExit::Panicked) } else { self.exit.take() }
     }
 
     fn reap(&mut self, now: Instant) {
-        let mut completions = std::mem::take(&mut self.completions);
-        self.ring.reap(&mut completions);
-        for c in completions.drain(..) {
+        self.ring.reap(&mut self.completions);
+        for handled in 1.. {
+            let Some(c) = self.completions.pop_front() else { return };
+            self.turns.work.completions += 1;
             match c.tag.kind {
-                Kind::Recv => self.links.on_recv(&mut self.ring, now, &c),
+                Kind::Recv => {
+                    self.received += usize::try_from(c.result).unwrap_or(0);
+                    self.links.on_recv(&mut self.ring, now, &c);
+                }
                 Kind::Send => self.links.on_send(&mut self.ring, now, &c),
                 Kind::Disk => self.files.on_completion(&mut self.ring, &c),
                 Kind::Accept => {
@@ -198,21 +232,28 @@ impl<M: Machine> Driver<M> {
                 // A wake-up carries no data. Its only purpose is to end the wait.
                 Kind::Woken | Kind::Ignored => {}
             }
+            if handled % STRIDE == 0 && is_spent(now) {
+                return;
+            }
         }
-        self.completions = completions;
     }
 
-    /// Passes all new events to the state machine, without collecting any output in between.
-    fn feed(&mut self, now: Instant) {
+    /// Passes new events to the state machine, without collecting any output in between.
+    fn feed(&mut self, now: Instant, is_first: bool) {
+        self.turns.work.disk_results += self.files.events.len();
         for event in self.files.events.drain(..) {
             self.machine.handle(now, Input::Disk(event));
         }
         let mut stop = false;
         self.post.drain(|came| {
+            self.turns.work.mail += 1;
             let input = match came {
                 Came::FromShard(mail) => Input::Mail(mail),
                 Came::FromControl(ToDriver::Control(message)) => {
                     stop |= matches!(message, FromControl::Stop { .. });
+                    if let FromControl::Delta { assign, unassign, .. } = &message {
+                        self.turns.work.assignments += assign.len() + unassign.len();
+                    }
                     Input::Control(message)
                 }
                 Came::FromControl(ToDriver::DialFailed { node, shard }) => {
@@ -235,6 +276,7 @@ impl<M: Machine> Driver<M> {
                 Came::Observe(reply) => {
                     let mut observation = self.machine.observe(now);
                     observation.busy = clock::thread_time().saturating_sub(self.spinner.spun);
+                    observation.turns = self.turns.counts();
                     return reply(observation);
                 }
                 Came::Knock => {
@@ -246,19 +288,64 @@ impl<M: Machine> Driver<M> {
         if stop {
             self.listeners.stop(&mut self.ring);
         }
-        for event in self.links.events.drain(..) {
-            event.deliver(now, &mut self.machine);
-        }
+        self.feed_frames(now, is_first);
         if self.machine.poll_timeout().is_some_and(|at| at <= now) {
             self.counters.timeouts += 1;
+            self.turns.work.timeouts += 1;
             self.machine.handle(now, Input::Timeout);
         }
     }
 
+    /// Passes on the events of connections as far as the budget allows, and a large frame at least in every other turn.
+    fn feed_frames(&mut self, now: Instant, is_first: bool) {
+        self.links.events.drain(..).for_each(|event| self.backlog.push(event));
+        for handled in 1.. {
+            let Some(event) = self.backlog.small.pop_front() else { break };
+            self.deliver(now, event);
+            if handled % STRIDE == 0 && is_spent(now) {
+                break;
+            }
+        }
+        if is_first {
+            self.has_put_off = self.received >= RECEIVED_BYTES_MAX && !self.has_put_off;
+        }
+        let mut must = is_first;
+        while !(self.backlog.is_empty() || self.has_put_off)
+            && (std::mem::take(&mut must) || !is_spent(now))
+            && let Some((event, freed)) = self.backlog.pop_bulk()
+        {
+            self.deliver(now, event);
+            freed.into_iter().for_each(|conn| self.links.hold(&mut self.ring, conn, false));
+        }
+        self.backlog.waiting().for_each(|conn| self.links.hold(&mut self.ring, conn, true));
+    }
+
+    fn deliver(&mut self, now: Instant, event: Event) {
+        let work = &mut self.turns.work;
+        match &event {
+            Event::Client(ClientInput::Frame { frame, .. }) => {
+                (work.requests, work.bytes_in) = (work.requests + 1, work.bytes_in + frame.len());
+            }
+            Event::Peer(PeerInput::Frame { frame, .. }) => {
+                (work.peer_frames, work.bytes_in) = (work.peer_frames + 1, work.bytes_in + frame.len());
+            }
+            Event::Client(ClientInput::Opened { .. } | ClientInput::Closed { .. }) => work.connections += 1,
+            _ => {}
+        }
+        event.deliver(now, &mut self.machine);
+    }
+
     fn carry_out(&mut self, output: Output<M::Front>) {
         match output {
-            Output::Send { conn, parts } => self.links.send(conn, parts),
-            Output::Disk(op) => self.files.start(&mut self.ring, op),
+            Output::Send { conn, parts } => {
+                self.turns.work.sends += 1;
+                self.turns.work.bytes_out += parts.iter().map(Bytes::len).sum::<usize>();
+                self.links.send(conn, parts);
+            }
+            Output::Disk(op) => {
+                self.turns.work.disk_operations += 1;
+                self.files.start(&mut self.ring, op);
+            }
             Output::Mail { to, mail } => self.post.send_to_shard(to, mail),
             Output::LimitFrames { conn, bytes_max } => {
                 self.links.limit_frames(&mut self.ring, conn, bytes_max)
@@ -268,6 +355,7 @@ impl<M: Machine> Driver<M> {
             Output::Control(mut message) => {
                 if let ToControl::Stats { stats, .. } = &mut message {
                     stats.driver = self.stats();
+                    stats.turn_times = Some(self.turns.times.clone());
                 }
                 if matches!(message, ToControl::Stopped) {
                     self.exit.get_or_insert(ShardExit::Stopped);
@@ -281,15 +369,18 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Returns how long the core may sleep. This call may spin for a while first. Unless the result is [`Wait::No`],
+    /// Ends the turn, and returns how long the core may sleep. This call may spin for a while first. Unless the result is [`Wait::No`],
     /// the core is marked as asleep, which tells other cores to wake it when they send it a message. [`Self::wake_up`]
     /// clears the mark.
     pub fn wait(&mut self, now: Instant) -> Wait {
-        let deadline = [self.machine.poll_timeout(), self.links.next(), self.listeners.next()]
-            .into_iter()
-            .flatten()
-            .min();
-        let events = !self.links.events.is_empty() || !self.files.events.is_empty();
+        self.turns.end(now, self.spinner.spun);
+        let deadline =
+            [self.machine.poll_timeout(), self.links.next(), self.listeners.next(), self.files.due()]
+                .into_iter()
+                .flatten()
+                .min();
+        let is_left_over = !self.completions.is_empty() || !self.backlog.is_empty();
+        let events = is_left_over || !self.links.events.is_empty() || !self.files.events.is_empty();
         if events || deadline.is_some_and(|at| at <= now) || self.spin(now) || !self.may_sleep() {
             return Wait::No;
         }
@@ -305,6 +396,12 @@ impl<M: Machine> Driver<M> {
         let woken = clock::now();
         self.spinner.parked(woken - since);
         woken
+    }
+
+    /// Notes that other tasks have had the thread since the last turn.
+    #[cfg(feature = "glommio")]
+    pub fn resume(&mut self, now: Instant) {
+        self.turns.resume(now, self.spinner.spun);
     }
 
     /// Spins for a while if the [`Spinner`] expects that to pay off. Returns whether there is something to do.
@@ -367,7 +464,9 @@ impl<M: Machine> Driver<M> {
                 );
                 return done;
             }
-            self.ring.enter(Wait::AtMost(self.post.retry().unwrap_or(deadline - now)));
+            if self.completions.is_empty() {
+                self.ring.enter(Wait::AtMost(self.post.retry().unwrap_or(deadline - now)));
+            }
             self.reap(now);
         }
     }
@@ -412,6 +511,7 @@ impl<M: Machine> Driver<M> {
             ("disk_folder_syncs", files.folder_syncs),
             ("disk_write_backs", files.write_backs),
             ("disk_checkpoints", files.replaced),
+            ("disk_steps_scheduled", files.scheduled),
             ("disk_files_evicted", self.files.evicted()),
         ]
     }

@@ -101,6 +101,14 @@ impl<M: Machine> Machine for Guarded<M> {
         self.ask(M::requests_bytes_max).unwrap_or(0)
     }
 
+    fn hurried_until(&self) -> Instant {
+        self.ask(M::hurried_until).unwrap_or_default()
+    }
+
+    fn agree_on_disk_window(&mut self, learnt: usize) -> Option<usize> {
+        self.tell(|machine| machine.agree_on_disk_window(learnt))?
+    }
+
     fn observe(&mut self, now: Instant) -> Observation {
         self.tell(|machine| machine.observe(now)).unwrap_or_default()
     }

@@ -81,7 +81,9 @@ impl<M: Machine> Guest<M> {
                     self.doorbell.wake();
                 }
                 rung().await;
-                slice_end = clock::now() + SLICE;
+                let resumed = clock::now();
+                driver.resume(resumed);
+                slice_end = resumed + SLICE;
             }
             now = if wait == Wait::No { clock::now() } else { driver.wake_up(now) };
         }

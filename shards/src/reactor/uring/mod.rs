@@ -16,6 +16,7 @@
 //! operation looks up its socket only once. Also, `getpeername` needs an ordinary descriptor.
 
 mod accept;
+mod backlog;
 mod buffers;
 mod conn;
 mod driver;
@@ -33,11 +34,13 @@ mod spin;
 mod tests;
 mod thread;
 mod tls;
+mod turns;
 
 pub use links::LinkConfig;
 pub use ring::{KernelUse, check_host};
 pub use spin::Spin;
 
+pub(super) use files::{Device, Seat};
 #[cfg(feature = "glommio")]
 pub(super) use guest::Guest;
 pub(super) use post::Mailboxes;

@@ -312,7 +312,7 @@ impl Ring {
     }
 
     /// Appends the completions in the queue to `into`, in order.
-    pub fn reap(&mut self, into: &mut Vec<Completion>) {
+    pub fn reap(&mut self, into: &mut VecDeque<Completion>) {
         let before = into.len();
         into.extend(self.uring.completion().map(|c| Completion {
             tag: Tag::from_bits(c.user_data()),

@@ -311,7 +311,7 @@ mod tests {
 
         /// Waits for the operation in flight and returns its result.
         fn complete(&mut self) -> i32 {
-            let mut completions = Vec::new();
+            let mut completions = VecDeque::new();
             while completions.is_empty() {
                 self.ring.enter(Wait::Forever);
                 self.ring.reap(&mut completions);

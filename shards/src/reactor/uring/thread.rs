@@ -12,7 +12,7 @@ use std::sync::{Arc, mpsc};
 use tracing::info;
 
 use super::driver::{Driver, Parts};
-use super::files::{Journal, Partitions};
+use super::files::{Journal, Partitions, Seat};
 use super::links::LinkConfig;
 use super::post::{Mailboxes, Post};
 use super::ring::{KernelUse, Ring, Sleep};
@@ -29,6 +29,7 @@ pub(crate) struct Start<M: Machine> {
     pub journal_dir: PathBuf,
     pub partitions_dir: PathBuf,
     pub open_files_max: usize,
+    pub seat: Seat,
     pub places: Arc<Places>,
     pub listeners: Vec<OwnedFd>,
     pub link: LinkConfig,
@@ -90,6 +91,7 @@ impl<M: Machine> Start<M> {
             listeners: self.listeners,
             journal,
             partitions,
+            seat: self.seat,
             post: Post::new(self.mail, rings),
             spinner: Spinner::new(self.spin, self.spare_core),
         };

@@ -2,9 +2,11 @@
 //! replicas have the records.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::shares::Flow;
 use super::tracer::Candidate;
 use super::{Replicas, Timer, refused};
 use crate::batch::{self, BatchHeader, Excess, Intake, Limits};
@@ -44,6 +46,7 @@ impl Replicas {
     ) {
         match self.write(slot, terms.acks, records, timestamp_ahead_ms_max) {
             Ok((base_offset, end)) => {
+                self.on_appended(Flow::of(terms.to, self.partitions[slot].id), slot, records.len());
                 if self.tracer.is_due(self.now) {
                     let (partition, bytes) = (self.partitions[slot].id, records.len());
                     self.tracer.begin(self.now, Candidate { to: terms.to, slot, partition, end, bytes });
@@ -156,8 +159,12 @@ impl Replicas {
     pub(super) fn acknowledge(&mut self, slot: Slot, terms: Terms, base_offset: Offset, end: Offset) {
         let Terms { to, acks, deadline } = terms;
         let log_append_ms = self.partitions[slot].config().intake.log_append_time.then(|| self.wall_ms());
+        let flow = Flow::of(to, self.partitions[slot].id);
+        let mut throttle = self.storage.throttle();
+        if !throttle.is_zero() && self.is_modest(flow) {
+            throttle = Duration::ZERO;
+        }
         let partition = &mut self.partitions[slot];
-        let throttle = self.storage.throttle();
         self.stats.appends_throttled += u64::from(!throttle.is_zero());
         let appended = Appended { base_offset, log_start: partition.log_start(), throttle, log_append_ms };
         let waiter = Waiter { end, deadline, since: self.now, reply_to: to, appended };
@@ -169,29 +176,45 @@ impl Replicas {
         }
         partition.acknowledged_early = partition.acknowledged_early.max(end);
         let is_flushed = acks == Acks::All && partition.durability() == Durability::Fsync;
-        self.answer_appended(waiter, is_flushed);
+        self.answer_appended(slot, waiter, is_flushed);
     }
 
     /// Answers an append. If the journal has too large a backlog, the answer is delayed to slow the producer down.
     /// There is no delay if `is_flushed` says that the records are already on disk.
-    fn answer_appended(&mut self, waiter: Waiter, is_flushed: bool) {
+    fn answer_appended(&mut self, slot: Slot, waiter: Waiter, is_flushed: bool) {
         let Waiter { since, deadline, reply_to: to, appended, .. } = waiter;
         let nanos = u64::try_from((self.now - since).as_nanos()).unwrap_or(u64::MAX);
         if let Some(histogram) = &mut self.stats.append_latency {
             histogram.saturating_record(nanos);
         }
         let answer = Answer::Appended(Ok(appended));
-        if !is_flushed && self.storage.over_backlog() {
+        let flow = Flow::of(to, self.partitions[slot].id);
+        if !is_flushed && self.must_slow(flow) {
+            let marker = self.storage.last_marker();
             self.timers.set_at_latest(Timer::Held, deadline);
-            self.held.push_back(Held { to, answer, marker: self.storage.last_marker(), deadline });
+            self.held.push_back(Held { to, answer, marker, deadline });
+            self.held_flows.insert(flow, marker);
         } else {
             self.answer(to, answer);
         }
     }
 
+    /// Whether the answers to `flow` wait for the disk. A flow that has turned modest still gets them in order.
+    fn must_slow(&self, flow: Flow) -> bool {
+        self.storage.over_backlog()
+            && (!self.is_modest(flow) || self.held_flows.contains_key(&flow) || self.storage.lacks_space())
+    }
+
+    /// Whether a follower delays its acknowledgement to slow the partition's producers down. Otherwise they would fill
+    /// its log, and the stream would stall for all its partitions.
+    pub fn must_slow_leader(&self, slot: Slot) -> bool {
+        self.storage.over_backlog() && !self.is_modest(Flow::Replicated(self.partitions[slot].id))
+    }
+
     /// Sends the delayed append responses once the disk has caught up.
     pub fn release_held(&mut self) {
         self.timers.cancel(Timer::Held);
+        self.held_flows.clear();
         while let Some(held) = self.held.pop_front() {
             self.answer(held.to, held.answer);
         }
@@ -202,6 +225,7 @@ impl Replicas {
     /// Each response waits only for the records before it. Waiting for the whole backlog to shrink could take forever,
     /// because other writers keep adding to it.
     pub(super) fn release_flushed(&mut self, upto: Marker) {
+        self.held_flows.retain(|_, marker| *marker > upto);
         while self.held.front().is_some_and(|held| held.marker <= upto)
             && let Some(held) = self.held.pop_front()
         {
@@ -240,7 +264,7 @@ impl Replicas {
         partition.waiters.stable(partition.last_stable(), |to| readers.push(to));
         for waiter in released {
             if enough {
-                self.answer_appended(waiter, is_flushed);
+                self.answer_appended(slot, waiter, is_flushed);
             } else {
                 let error = PartitionError::NotEnoughReplicasAfterAppend;
                 self.answer(waiter.reply_to, Answer::Appended(Err(error)));

@@ -9,15 +9,17 @@ mod damage;
 mod deferred;
 mod deletions;
 mod names;
+mod pace;
 mod producers;
 mod queue;
 mod reads;
 mod search;
+mod shares;
 mod table;
 mod tracer;
 mod transactions;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
@@ -27,12 +29,14 @@ use self::deletions::Deletion;
 pub use self::names::Topics;
 pub use self::producers::ProducerBudget;
 pub use self::reads::{Reads, RepairRead, StreamRead};
+pub use self::shares::Fairness;
+use self::shares::{Flow, Shares};
 pub use self::table::Partitions;
 use super::ShardConfig;
 use crate::batch::{BatchHeader, Excess};
 use crate::ids::{ConnId, Map, Offset, PartitionId, ShardId};
 use crate::log::checkpoint::LogState;
-use crate::log::disk::{DiskEvent, DiskOp, FileName, OpNo};
+use crate::log::disk::{DISK_WINDOW_BYTES, DiskEvent, DiskOp, FileName, OpNo};
 use crate::log::journal::{AppendRefused, Marker};
 use crate::log::storage::{ReadFault, Storage};
 use crate::log::{Note, Slot};
@@ -50,6 +54,8 @@ pub enum Timer {
     Held,
     /// The earliest deadline of the queued appends has passed.
     Queue,
+    /// Queued bulk may run, because a new turn of the loop has begun or the shard is no longer hurried.
+    Room,
     /// The earliest deadline of the pending record deletions has passed.
     Deletions,
     /// The earliest deadline of the requests that wait for a flush has passed.
@@ -81,7 +87,11 @@ pub struct Replicas {
     /// Append responses that are held back while the disk is behind, to slow producers down. Under
     /// `Durability::Replicated`, this limits how many unflushed records a crash can lose.
     held: VecDeque<Held>,
+    /// For each flow in `held`, the journal position that its newest response waits for.
+    held_flows: BTreeMap<Flow, Marker>,
     queue: queue::AppendQueue,
+    pub shares: Shares,
+    pace: pace::Pace,
     excess: Excess,
     /// The start time of this event loop iteration, and how many excess bytes had been decompressed by then. Excess
     /// bytes are those beyond a compression ratio of 256:1.
@@ -130,6 +140,9 @@ impl Replicas {
             lease: None,
             held: VecDeque::new(),
             queue: queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(2)),
+            held_flows: BTreeMap::new(),
+            shares: Shares::default(),
+            pace: pace::Pace::new(DISK_WINDOW_BYTES),
             excess: Excess::default(),
             excess_before: (Instant::ZERO, Excess::default()),
             unverified: transactions::Unverified::default(),
@@ -369,6 +382,7 @@ impl Replicas {
                 self.progressed.push(slot);
             }
         }
+        self.pace.on_flushed(upto);
         self.release_flushed(upto);
         self.on_deletions_flushed(upto);
         self.resume_deferred();
@@ -403,6 +417,8 @@ impl Replicas {
                 Timer::Waiters(slot) => self.expire_waiters(slot),
                 Timer::Producers(slot) => self.expire_producers(slot),
                 Timer::Queue => self.expire_queued(),
+                // The shard looks at the queue after each input.
+                Timer::Room => {}
                 Timer::Held => self.expire_held(),
                 Timer::Deletions => self.expire_deletions(),
                 Timer::Deferred => self.resume_deferred(),
@@ -435,6 +451,14 @@ impl Replicas {
             self.flushes.insert(op, self.now);
         }
         Some(op)
+    }
+
+    pub fn hurried_until(&self) -> Instant {
+        self.pace.hurried_until
+    }
+
+    pub fn set_disk_window(&mut self, bytes: usize) {
+        self.pace.window_bytes = bytes;
     }
 
     /// Returns the current state of the partitions and their logs, and the shard's counters.

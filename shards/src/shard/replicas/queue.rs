@@ -1,22 +1,36 @@
-//! A FIFO queue of appends that wait for room in the log.
+//! Admits appends to the log, and queues those that must wait.
 //!
-//! A producer that outruns the disk waits here instead of being refused. The queue is bounded in bytes.
+//! A producer that outruns the disk waits here instead of being refused. Each flow has a queue of its own, and the flows
+//! get equal bytes (self-clocked fair queueing, Golestani 1994). Bulk also waits for its turn of the loop, and for the
+//! flush of the bulk before it ([`super::pace`]). The queues together are bounded in bytes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::appends::Terms;
+use super::shares::Flow;
 use super::{Replicas, Timer};
 use crate::ids::{LeaderEpoch, PartitionId};
-use crate::mail::{Answer, Op, PartitionError, ReplyTo};
+use crate::log::Slot;
+use crate::mail::{Acks, Answer, Durability, Op, PartitionError, ReplyTo};
 use crate::time::Instant;
+
+/// Small durable appends hurry the shard up to this multiple of a modest rate. A faster flow is bulk in small pieces.
+const HURRIES_FACTOR: u64 = 16;
 
 #[derive(Debug)]
 pub(super) struct AppendQueue {
-    appends: VecDeque<Queued>,
+    flows: BTreeMap<Flow, VecDeque<Queued>>,
+    /// The flows in serving order, by the byte count at which their first appends finish.
+    order: BTreeSet<(u64, Flow)>,
+    /// That count for the append that was served last.
+    served: u64,
     bytes: usize,
     bytes_max: usize,
+    /// The start of this turn of the loop, and the bulk that was appended in it.
+    turn: (Instant, usize),
 }
 
 #[derive(Debug)]
@@ -28,56 +42,145 @@ struct Queued {
     terms: Terms,
     records: Bytes,
     arrived: Instant,
+    is_modest: bool,
+}
+
+impl Queued {
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + self.records.len()
+    }
 }
 
 impl AppendQueue {
     pub fn new(bytes_max: usize) -> Self {
-        Self { appends: VecDeque::new(), bytes: 0, bytes_max }
+        let (flows, order) = Default::default();
+        Self { flows, order, served: 0, bytes: 0, bytes_max, turn: (Instant::ZERO, 0) }
     }
 
-    fn push(&mut self, queued: Queued) {
-        self.bytes += size_of::<Queued>() + queued.records.len();
-        self.appends.push_back(queued);
+    fn push(&mut self, flow: Flow, queued: Queued) {
+        self.bytes += queued.bytes();
+        let appends = self.flows.entry(flow).or_default();
+        if appends.is_empty() {
+            self.order.insert((self.served + queued.bytes() as u64, flow));
+        }
+        appends.push_back(queued);
+    }
+
+    fn front(&self) -> Option<&Queued> {
+        self.flows[&self.order.first()?.1].front()
     }
 
     fn pop(&mut self) -> Option<Queued> {
-        self.appends.pop_front().inspect(|queued| self.bytes -= size_of::<Queued>() + queued.records.len())
+        let (finish, flow) = self.order.pop_first()?;
+        let appends = self.flows.get_mut(&flow)?;
+        let queued = appends.pop_front()?;
+        if let Some(next) = appends.front() {
+            self.order.insert((finish + next.bytes() as u64, flow));
+        } else {
+            self.flows.remove(&flow);
+        }
+        self.served = finish;
+        self.bytes -= queued.bytes();
+        Some(queued)
     }
 }
 
 impl Replicas {
-    /// Returns `op` if it can run now. If an append must wait for room in the log, this method queues it and returns
-    /// `None`. If the queue is full, it refuses the append and also returns `None`.
+    /// Returns `op` if it can run now. If an append must wait, this method queues it and returns `None`. If the queue
+    /// is full, it refuses the append and also returns `None`.
     pub fn admit(&mut self, to: ReplyTo, id: PartitionId, op: Op) -> Option<Op> {
         let Op::Append { acks, deadline, records } = &op else { return Some(op) };
-        if self.queue.appends.is_empty() && !self.storage.is_overloaded(records.len()) {
+        let Some(slot) = self.slot(id) else { return Some(op) };
+        let Some(epoch) = self.partitions[slot].leading_epoch() else { return Some(op) };
+        let (flow, len) = (Flow::of(to, id), records.len());
+        let is_modest = self.charge(flow, slot, len, *acks);
+        let is_next =
+            if is_modest { !self.queue.flows.contains_key(&flow) } else { self.queue.order.is_empty() };
+        if is_next && self.take_room(len, is_modest) {
             return Some(op);
         }
-        let Some(epoch) = self.leading_epoch(id) else { return Some(op) };
-        if self.queue.bytes >= self.queue.bytes_max {
+        // A queue that bulk has filled still takes modest flows.
+        if self.queue.bytes >= self.queue.bytes_max + if is_modest { self.queue.bytes_max / 8 } else { 0 } {
             self.refuse_as_overloaded(to);
             return None;
         }
-        self.queue.push(Queued {
-            id,
-            epoch,
-            terms: Terms { to, acks: *acks, deadline: *deadline },
-            records: records.clone(),
-            arrived: self.now,
-        });
+        let terms = Terms { to, acks: *acks, deadline: *deadline };
+        self.queue
+            .push(flow, Queued { id, epoch, terms, records: records.clone(), arrived: self.now, is_modest });
         self.timers.set_at_latest(Timer::Queue, *deadline);
         None
     }
 
-    /// Pops the oldest queued append if the log has room for it. During shutdown, appends are popped even without room,
-    /// so that they can be refused.
+    /// Counts an append for its flow, and returns whether that is modest.
+    fn charge(&mut self, flow: Flow, slot: Slot, len: usize, acks: Acks) -> bool {
+        let (recent, fairness) = (self.shares.charge(self.now, flow, len), self.shares.fairness);
+        let is_durable = acks == Acks::All && self.partitions[slot].durability() == Durability::Fsync;
+        if is_durable && len <= fairness.small_bytes && recent <= HURRIES_FACTOR * fairness.modest_bytes {
+            self.pace.hurry(self.now);
+        }
+        self.shares.is_modest(self.now, recent)
+    }
+
+    /// Counts a batch that a follower has appended. Small durable ones hurry the shard as a client's do.
+    pub fn on_replicated(&mut self, slot: Slot, len: usize) {
+        let flow = Flow::Replicated(self.partitions[slot].id);
+        self.charge(flow, slot, len, Acks::All);
+        self.on_appended(flow, slot, len);
+    }
+
+    /// Notes which journal write holds an append, for the pace of bulk.
+    pub(super) fn on_appended(&mut self, flow: Flow, slot: Slot, len: usize) {
+        if self.now >= self.pace.hurried_until {
+            return;
+        }
+        let marker = self.storage.last_marker();
+        if self.is_modest(flow) {
+            if self.partitions[slot].durability() == Durability::Fsync {
+                self.pace.on_small(marker);
+            }
+        // Another leader's bulk is paced there. Counted here, it could shut out this shard's own for good.
+        } else if !matches!(flow, Flow::Replicated(_)) {
+            self.pace.on_bulk(self.now, marker, len);
+        }
+    }
+
+    pub(super) fn is_modest(&self, flow: Flow) -> bool {
+        self.shares.is_modest(self.now, self.shares.recent(self.now, flow))
+    }
+
+    /// Returns whether an append of `len` bytes may run now. If not, a flush or a timer follows when it may.
+    fn take_room(&mut self, len: usize, is_modest: bool) -> bool {
+        if self.storage.is_overloaded(len, is_modest) {
+            return false;
+        }
+        if is_modest {
+            return true;
+        }
+        let fairness = self.shares.fairness;
+        if self.pace.holds(self.now, len, len <= fairness.small_bytes) {
+            self.storage.flush_soon();
+            self.timers.set_at_latest(Timer::Room, self.pace.hurried_until);
+            return false;
+        }
+        let (began, bytes) = self.queue.turn;
+        let bytes = if began == self.now { bytes } else { 0 };
+        if bytes > 0 && bytes + len > fairness.turn_bytes {
+            self.timers.set_at_latest(Timer::Room, self.now + Duration::from_nanos(1));
+            return false;
+        }
+        self.queue.turn = (self.now, bytes + len);
+        true
+    }
+
+    /// Pops the next queued append if it may run. During shutdown, appends are popped even without room, so that they
+    /// can be refused.
     pub fn next_admitted(&mut self) -> Option<(ReplyTo, PartitionId, Op)> {
         loop {
-            let len = self.queue.appends.front()?.records.len();
-            if !self.is_stopping && self.storage.is_overloaded(len) {
+            let (len, is_modest) = self.queue.front().map(|next| (next.records.len(), next.is_modest))?;
+            if !self.is_stopping && !self.take_room(len, is_modest) {
                 return None;
             }
-            let Queued { id, epoch, terms: Terms { to, acks, deadline }, records, arrived } =
+            let Queued { id, epoch, terms: Terms { to, acks, deadline }, records, arrived, .. } =
                 self.queue.pop()?;
             if self.leading_epoch(id) == Some(epoch) {
                 self.tracer.on_dequeued(to, arrived);
@@ -92,15 +195,21 @@ impl Replicas {
     }
 
     pub(super) fn expire_queued(&mut self) {
-        for _ in 0..self.queue.appends.len() {
-            let Some(queued) = self.queue.pop() else { return };
-            if queued.terms.deadline <= self.now {
-                self.refuse_as_overloaded(queued.terms.to);
-            } else {
-                self.timers.set_at_latest(Timer::Queue, queued.terms.deadline);
-                self.queue.push(queued);
-            }
+        let mut expired = Vec::new();
+        for appends in self.queue.flows.values_mut() {
+            appends.retain(|queued| {
+                if queued.terms.deadline <= self.now {
+                    self.queue.bytes -= queued.bytes();
+                    expired.push(queued.terms.to);
+                } else {
+                    self.timers.set_at_latest(Timer::Queue, queued.terms.deadline);
+                }
+                queued.terms.deadline > self.now
+            });
         }
+        self.queue.flows.retain(|_, appends| !appends.is_empty());
+        self.queue.order.retain(|(_, flow)| self.queue.flows.contains_key(flow));
+        expired.into_iter().for_each(|to| self.refuse_as_overloaded(to));
     }
 
     pub(super) fn refuse_as_overloaded(&mut self, to: ReplyTo) {

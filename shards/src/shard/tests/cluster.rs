@@ -52,6 +52,8 @@ pub(super) struct Cluster {
     /// Nodes that start as a release that repairs. The others must get none of its messages.
     pub repairing: BTreeSet<NodeId>,
     pub scrub_every: Option<Duration>,
+    /// The unflushed bytes from which nodes that start slow producers down.
+    pub backlog_bytes_max: usize,
     /// When a node was last killed, so that time does not go back while none runs.
     killed: Instant,
     assigned: BTreeMap<u32, Assignment>,
@@ -83,6 +85,7 @@ impl Cluster {
             handovers: vec![],
             repairing: BTreeSet::new(),
             scrub_every: None,
+            backlog_bytes_max: 64 << 20,
             killed: Instant::from_nanos(1),
             assigned: BTreeMap::new(),
             conns: 0,
@@ -101,6 +104,7 @@ impl Cluster {
 
     pub fn start(&mut self, at: At, files: BTreeMap<FileName, Vec<u8>>) {
         let mut config = Rig::config(at.0, at.1, self.tail_bytes_max, self.replication);
+        config.storage.journal.backlog_bytes_max = self.backlog_bytes_max;
         if !self.repairing.is_empty() {
             // A few records fill a journal file.
             config.storage.journal = JournalConfig {

@@ -9,6 +9,7 @@ mod harm;
 mod in_sync;
 mod lookups;
 mod losses;
+mod neighbours;
 mod observation;
 mod overload;
 mod producers;

@@ -490,7 +490,19 @@ function hueOf(topic) {
   return `--hue: ${topicHues.get(topic)}`;
 }
 
-function coreColumn(core, fullRate) {
+/** Draws how long a core's turns took. The scale is logarithmic, because the few long ones matter. */
+function turnBars(turns, bounds) {
+  const all = sum(turns, number => number);
+  const name = at => (at < bounds.length ? `up to ${micros(bounds[at])}` : `over ${micros(bounds.at(-1))}`);
+  const tail = turns.findIndex((_, at) => sum(turns.slice(at + 1), number => number) <= all / 1000);
+  return h('',
+    h('.turns', turns.map((number, at) => h(bounds[at] <= 1000 ? 'i' : 'i.long', {
+      style: `height: ${(100 * Math.log1p(number)) / Math.log1p(all || 1)}%`, title: `${plural(number, 'turn')} ${name(at)}`,
+    }))),
+    h('small', `turns: p99.9 ${name(tail)}`));
+}
+
+function coreColumn(core, fullRate, bounds) {
   const height = traffic => `height: ${(100 * traffic) / fullRate}%`;
   const hasRoom = traffic => traffic / fullRate > 0.038;
   // Blocks are ordered by name, so that they keep their places while rates change.
@@ -507,10 +519,11 @@ function coreColumn(core, fullRate) {
         title: `${partitionName(block)}, ${block.is_leader ? 'leader' : 'follower'}, ${rate(block.bytes_in)}`,
       }, hasRoom(block.bytes_in) && [h('span', block.topic), block.partition])),
       h('.block.rest', { style: height(rest), title: `${others}, ${rate(rest)}` }, hasRoom(rest) && others)),
-    h('', h('b', rate(core.bytes_written)), h('br'), h('small', `leads ${count(core.leaders)} of ${count(core.replicas)}`)));
+    h('', h('b', rate(core.bytes_written)), h('br'), h('small', `leads ${count(core.leaders)} of ${count(core.replicas)}`)),
+    core.turns && !core.is_silent && turnBars(core.turns, bounds));
 }
 
-function cores({ nodes }) {
+function cores({ nodes, turn_bounds_us }) {
   const all = nodes.flatMap(node => node.cores);
   const fullRate = max(all, core => core.bytes_written) * 1.06 || 1;
   const busiest = all.flatMap(core => core.busiest).sort((a, b) => b.bytes_in - a.bytes_in);
@@ -519,7 +532,7 @@ function cores({ nodes }) {
   return [
     heading('Cores', 'A block is a partition, as tall as the bytes written to it. Leaders are solid, followers are pale.'),
     h('.hosts', nodes.map(node => h('section.card.stack', { style: `--cores: ${node.cores.length}` },
-      h('h2', `Node ${node.id}`), h('.cores', node.cores.map(core => coreColumn(core, fullRate)))))),
+      h('h2', `Node ${node.id}`), h('.cores', node.cores.map(core => coreColumn(core, fullRate, turn_bounds_us)))))),
     h('.row', legend.length ? legend : h('small', 'Nothing is being written.')),
   ];
 }

@@ -142,7 +142,7 @@ impl DirJob {
             Task::SyncFolder { dir, .. } => flush(raw(dir)),
             Task::Replace { content, stage, fd, temporary } => match stage {
                 ReplaceStage::Open => open(own, temporary, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC),
-                ReplaceStage::Write => content.entry(raw(fd)),
+                ReplaceStage::Write => content.entry(raw(fd), super::TRANSFER_MAX),
                 ReplaceStage::Flush => flush(raw(fd)),
                 ReplaceStage::Rename => rename(own, temporary, name),
                 ReplaceStage::FlushDir => flush(own),

@@ -7,7 +7,7 @@
 #![expect(unsafe_code, reason = "driver: an opened descriptor comes as a bare number")]
 
 use std::ffi::CString;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -108,8 +108,25 @@ impl FileJob {
         self.stage == Stage::Act && matches!(self.act, Act::Put(_))
     }
 
+    /// Returns how many bytes are left if the current step is a write.
+    pub fn unwritten(&self) -> Option<usize> {
+        if let (Stage::Act, Act::Put(gather)) = (self.stage, &self.act) {
+            Some(gather.unwritten())
+        } else {
+            None
+        }
+    }
+
+    /// Returns how many bytes are left if the current step is a read.
+    pub fn unread(&self) -> Option<usize> {
+        if let (Stage::Act, Act::Read(read)) = (self.stage, &self.act) { Some(read.unread()) } else { None }
+    }
+
+    pub fn raw_fd(&self) -> RawFd {
+        self.fd.as_ref().map_or(-1, |fd| fd.as_raw_fd())
+    }
+
     /// Whether the current step is a flush.
-    #[cfg(feature = "fault-injection")]
     pub fn flushes(&self) -> bool {
         self.stage == Stage::Act && matches!(self.act, Act::Sync)
     }
@@ -128,9 +145,9 @@ impl FileJob {
     }
 
     /// Builds the io_uring operation of the current step. It uses only memory that this job owns.
-    pub fn entry(&mut self, partitions: &Partitions) -> squeue::Entry {
+    pub fn entry(&mut self, partitions: &Partitions, bytes_max: usize) -> squeue::Entry {
         let dir = types::Fd(partitions.dir.as_raw_fd());
-        let fd = self.fd.as_ref().map_or(-1, |fd| fd.as_raw_fd());
+        let fd = self.raw_fd();
         match (self.stage, &mut self.act) {
             (Stage::Open, act) => {
                 let create = if matches!(act, Act::Put(_)) { OFlags::CREATE } else { OFlags::empty() };
@@ -141,7 +158,7 @@ impl FileJob {
                     .build()
             }
             (Stage::MakeFolder, _) => opcode::MkDirAt::new(dir, self.path.as_ptr()).mode(FOLDER_MODE).build(),
-            (Stage::Act, Act::Put(gather)) => gather.entry(fd),
+            (Stage::Act, Act::Put(gather)) => gather.entry(fd, bytes_max),
             (Stage::Act, Act::Read(read)) => read.entry(fd),
             (Stage::Act, Act::Sync) => opcode::Fsync::new(types::Fd(fd)).build(),
             (Stage::Act, Act::Cut { .. }) => unreachable!("a cut is done at once"),

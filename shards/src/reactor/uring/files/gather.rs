@@ -52,9 +52,13 @@ impl Gather {
         self.position
     }
 
-    pub fn entry(&mut self, fd: RawFd) -> squeue::Entry {
+    pub fn unwritten(&self) -> usize {
+        self.bytes - self.done as usize
+    }
+
+    pub fn entry(&mut self, fd: RawFd, bytes_max: usize) -> squeue::Entry {
         self.vectors.clear();
-        let (mut within, mut room) = (self.within, TRANSFER_MAX);
+        let (mut within, mut room) = (self.within, bytes_max);
         for part in self.parts[self.next..].iter().take(PUT_PARTS_MAX) {
             let len = (part.len() - within).min(room);
             let start = part.as_ptr().wrapping_add(within).cast_mut().cast();
@@ -112,14 +116,14 @@ mod tests {
         let mut parts: Vec<Bytes> = vec![Bytes::from_static(b"12345678"), Bytes::new()];
         parts.extend(std::iter::repeat_n(Bytes::from_static(b"xy"), PUT_PARTS_MAX));
         let mut g = Gather::new(100, parts, &Uncached::default());
-        let _ = g.entry(0);
+        let _ = g.entry(0, TRANSFER_MAX);
         assert_eq!(g.vectors.len(), PUT_PARTS_MAX);
         assert_eq!(g.on_result(5), None);
         assert_eq!(g.on_result(-libc::EINTR), None);
-        let _ = g.entry(0);
+        let _ = g.entry(0, TRANSFER_MAX);
         assert_eq!((g.vectors[0].iov_len, g.vectors[1].iov_len), (3, 2), "the empty part is left out");
         assert_eq!(g.on_result(3 + 2 * (PUT_PARTS_MAX as i32 - 1)), None);
-        let _ = g.entry(0);
+        let _ = g.entry(0, TRANSFER_MAX);
         assert_eq!(g.vectors.len(), 1);
         assert_eq!(g.on_result(2), Some(Ok(())));
         assert_eq!(g.done(), 8 + 2 * PUT_PARTS_MAX as u64);
@@ -132,11 +136,11 @@ mod tests {
         let uncached = Uncached::default();
         let large = || Gather::new(0, vec![Bytes::from(vec![1; LARGE_BYTES_MIN])], &uncached);
         let (mut first, mut beside, mut later) = (large(), large(), large());
-        let _ = (first.entry(0), beside.entry(0));
+        let _ = (first.entry(0, TRANSFER_MAX), beside.entry(0, TRANSFER_MAX));
         assert!(first.flags != 0 && beside.flags != 0);
         assert_eq!(first.on_result(-libc::EOPNOTSUPP), None, "it is tried again");
         assert_eq!(beside.on_result(-libc::EOPNOTSUPP), None, "it was on its way already");
-        let _ = (first.entry(0), later.entry(0));
+        let _ = (first.entry(0, TRANSFER_MAX), later.entry(0, TRANSFER_MAX));
         assert_eq!((first.flags, later.flags), (0, 0));
         assert_eq!(later.on_result(-libc::EINVAL), Some(Err(DiskError::Io(libc::EINVAL))));
     }

@@ -107,7 +107,7 @@ pub(super) struct Write {
     position: u64,
     /// The buffers to write. They are contiguous in memory, so one plain write covers them all.
     parts: Vec<Bytes>,
-    len: usize,
+    pub len: usize,
     done: usize,
     sync: bool,
     /// Whether all bytes are written and are now being flushed.
@@ -120,7 +120,11 @@ impl Write {
         Self { op, fd, position, parts, len, done: 0, sync, flushing: false }
     }
 
-    pub fn entry(&mut self) -> squeue::Entry {
+    pub fn unwritten(&self) -> usize {
+        self.len.saturating_sub(self.done)
+    }
+
+    pub fn entry(&mut self, bytes_max: usize) -> squeue::Entry {
         if self.flushing {
             return opcode::Fsync::new(types::Fd(self.fd.as_raw_fd()))
                 .flags(types::FsyncFlags::DATASYNC)
@@ -128,7 +132,7 @@ impl Write {
         }
         // The parts were checked to lie one after the other.
         let start = self.parts[0].as_ptr().wrapping_add(self.done);
-        let len = u32::try_from(self.len - self.done).expect("a write is at most TRANSFER_MAX");
+        let len = u32::try_from(self.unwritten().min(bytes_max)).expect("a write is at most TRANSFER_MAX");
         opcode::Write::new(types::Fd(self.fd.as_raw_fd()), start, len)
             .offset(self.position + self.done as u64)
             .build()

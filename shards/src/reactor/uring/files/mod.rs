@@ -10,6 +10,8 @@
 //! - Operations that hold up the journal or a reader are submitted at once.
 //! - Background work, such as copying batches into segments, comes in bursts of hundreds of operations. At most
 //!   [`SLOW_MAX`] of them are in flight at a time, and the rest are queued in order.
+//!
+//! Before that, each step passes the node's disk scheduler (`schedule.rs`, `paced.rs`).
 
 #![expect(unsafe_code, reason = "driver: file operations carry raw addresses")]
 
@@ -17,9 +19,11 @@ mod dir_job;
 mod file_job;
 mod gather;
 mod journal;
+mod paced;
 mod partitions;
 mod prepare;
 mod read;
+mod schedule;
 mod spare;
 mod starved;
 mod uncached;
@@ -28,23 +32,29 @@ use std::collections::VecDeque;
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, IntoRawFd, OwnedFd};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use io_uring::{opcode, squeue, types};
 use rustix::fs::{Mode, OFlags};
 
 use super::ring::{Completion, Kind, Ring, Tag};
-use crate::ids::{Map, PartitionId};
+use crate::ids::{Map, PartitionId, ShardId};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, PUT_PARTS_MAX};
+use crate::reactor::mailbox::Doorbell;
 use crate::refusals::Feature;
+use crate::time::Instant;
 use dir_job::{DirJob, Next, ReplaceStage, Task};
 use file_job::{Act, FileJob};
 use gather::Gather;
 pub(super) use journal::Journal;
 use journal::{Write, check_parts};
+use paced::{SMALL_BYTES, Ticket};
 pub(super) use partitions::Partitions;
 use prepare::{Prepare, Zeros};
 use read::Read;
+pub(crate) use schedule::Device;
+use schedule::Scheduler;
 use starved::Starved;
 
 /// Maximum size of one write or read, in bytes. A larger request is a bug in the caller.
@@ -108,6 +118,15 @@ pub(super) struct FileCounters {
     pub folder_syncs: u64,
     pub write_backs: u64,
     pub replaced: u64,
+    /// Number of steps that went through the scheduler's queues.
+    pub scheduled: u64,
+}
+
+/// A shard's place on the device that it shares with others.
+pub(crate) struct Seat {
+    pub device: Arc<Device>,
+    /// The wake-up handles of all shards, by shard.
+    pub doorbells: Arc<[Arc<Doorbell>]>,
 }
 
 pub(super) struct Files {
@@ -120,6 +139,12 @@ pub(super) struct Files {
     /// write to this file or an older one is a bug.
     linked: Option<FileNo>,
     ops: Vec<Option<Op>>,
+    /// The ticket of each entry of `ops`.
+    tickets: Vec<Ticket>,
+    scheduler: Scheduler,
+    doorbells: Arc<[Arc<Doorbell>]>,
+    /// The start of this turn of the loop.
+    pub now: Instant,
     free: Vec<u32>,
     /// Indexes of background operations that are queued because [`SLOW_MAX`] others are in flight.
     slow: VecDeque<u32>,
@@ -139,7 +164,7 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub fn new(journal: Journal, partitions: Partitions) -> Self {
+    pub fn new(journal: Journal, partitions: Partitions, shard: ShardId, seat: Seat) -> Self {
         Self {
             journal,
             partitions,
@@ -147,6 +172,10 @@ impl Files {
             open: Map::default(),
             linked: None,
             ops: Vec::new(),
+            tickets: Vec::new(),
+            scheduler: Scheduler::new(seat.device, shard.0.into()),
+            doorbells: seat.doorbells,
+            now: Instant::ZERO,
             free: Vec::new(),
             slow: VecDeque::new(),
             slow_in_flight: 0,
@@ -176,10 +205,21 @@ impl Files {
     pub fn stop(&mut self) {
         self.stopping = true;
         let waiting = self.slow.drain(..).chain(self.above_next.drain(..)).collect::<Vec<_>>();
-        for slot in waiting {
+        for slot in waiting.into_iter().chain(self.scheduler.drain()) {
+            self.release(slot);
             self.ops[slot as usize] = None;
             self.free.push(slot);
         }
+    }
+
+    /// Tells the scheduler until when this shard expects small durable appends.
+    pub fn hurry(&mut self, until: Instant) {
+        self.scheduler.hurry(until);
+    }
+
+    /// Offers the scheduler's window to `agree`, which may return a fixed one.
+    pub fn agree_on_window(&mut self, agree: impl FnOnce(usize) -> Option<usize>) {
+        agree(self.scheduler.window_bytes()).into_iter().for_each(|bytes| self.scheduler.fix_window(bytes));
     }
 
     /// Starts an operation. Its event is added to `events` when it ends, which may be before this call returns.
@@ -225,6 +265,9 @@ impl Files {
                 assert!(Some(file) > self.linked, "{file} is written although it was full");
                 let len = check_parts(&parts, position);
                 self.counters.writes += 1;
+                if len > SMALL_BYTES {
+                    self.zeros.on_bulk(len);
+                }
                 match self.journal_file(file) {
                     _ if len == 0 => self.events.push(DiskEvent::Written { op, result: Ok(()) }),
                     Ok(fd) => self.submit(ring, Op::Write(Write::new(op, fd, position, parts, len, sync))),
@@ -312,24 +355,32 @@ impl Files {
 
     /// Handles a disk completion: submits the next step of its operation, or ends the operation.
     pub fn on_completion(&mut self, ring: &mut Ring, c: &Completion) {
-        let mut op = self.ops[c.tag.slot as usize].take().expect("an operation completes once");
+        let slot = c.tag.slot;
+        let mut op = self.ops[slot as usize].take().expect("an operation completes once");
         let result = self.after_faults(&op, c.result);
         self.slow_in_flight -= usize::from(op.is_slow());
-        let settled = if op.writes() { self.starved.on_result(c.tag.slot, result) } else { Some(result) };
+        let flushed = self.tickets[slot as usize].flushing.take();
+        let is_write = op.writes() && flushed.is_none();
+        let settled = if is_write { self.starved.on_result(slot, result) } else { Some(result) };
         let result = settled.unwrap_or(result);
         let outcome = match &mut op {
+            op if flushed.is_some() => self.on_slice_flushed(op, result, flushed.flatten()),
             _ if settled.is_none() => None,
             Op::Write(write) => write.on_result(result),
             Op::SyncJournal { .. } => Some(checked(result).map(drop)),
             Op::Read { read, .. } => read.on_result(result),
-            Op::Prepare(prepare) => prepare.on_result(result),
+            Op::Prepare(prepare) => {
+                prepare.is_needed_soon = self.zeros.are_in_the_way();
+                prepare.on_result(result)
+            }
             Op::File(job) => job.on_result(result, &mut self.partitions),
             Op::Dir(job) => match job.on_result(result, &mut self.partitions) {
                 Next::Step => None,
                 Next::Done(result) => Some(result),
                 Next::FlushAbove => {
-                    self.ops[c.tag.slot as usize] = Some(op);
-                    self.above_next.push(c.tag.slot);
+                    self.ops[slot as usize] = Some(op);
+                    self.release(slot);
+                    self.above_next.push(slot);
                     self.flush_above(ring);
                     return self.begin_slow(ring);
                 }
@@ -337,22 +388,21 @@ impl Files {
             Op::Leave(_) => Some(checked(result).map(drop)),
             Op::FlushAbove | Op::WriteBack(_) | Op::Uncache(_) | Op::Close(_) => Some(Ok(())),
         };
-        match outcome {
-            Some(outcome) => {
-                self.free.push(c.tag.slot);
-                self.end(ring, op, result, outcome);
-            }
-            // An unfinished new file has a temporary name, so the next start
-            // removes it. All other unfinished work is left as after a crash.
-            None if self.stopping && op.has_steps() => self.free.push(c.tag.slot),
-            None => {
-                match &op {
-                    Op::Write(Write { flushing: true, .. }) => self.counters.syncs += 1,
-                    Op::Write(_) | Op::Read { .. } => self.counters.continued += 1,
-                    _ => {}
+        // An unfinished new file has a temporary name, so the next start
+        // removes it. All other unfinished work is left as after a crash.
+        let is_abandoned = self.stopping && op.has_steps();
+        let is_continued = matches!(op, Op::Write(_) | Op::Read { .. }) && flushed.is_none();
+        self.ops[slot as usize] = Some(op);
+        if !self.flush_slice(ring, slot, result, outcome) {
+            if outcome.is_some() || is_abandoned {
+                let op = self.ops[slot as usize].take().expect("it was just put there");
+                self.free.push(slot);
+                if let Some(outcome) = outcome {
+                    self.end(ring, op, result, outcome);
                 }
-                self.ops[c.tag.slot as usize] = Some(op);
-                self.push(ring, c.tag.slot);
+            } else {
+                self.counters.continued += u64::from(is_continued);
+                self.schedule(ring, slot);
             }
         }
         self.begin_slow(ring);
@@ -529,10 +579,12 @@ impl Files {
     fn submit(&mut self, ring: &mut Ring, op: Op) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.ops.push(None);
+            self.tickets.push(Ticket::new(None));
             u32::try_from(self.ops.len() - 1).expect("the log bounds its outstanding operations")
         });
         self.ops[slot as usize] = Some(op);
-        self.push(ring, slot);
+        self.tickets[slot as usize] = Ticket::new(self.scheduler.is_clear(self.now).then_some(self.now));
+        self.schedule(ring, slot);
     }
 
     /// Submits the next step of the operation at index `slot`. A background operation is queued instead if `SLOW_MAX`
@@ -546,8 +598,13 @@ impl Files {
             }
             self.slow_in_flight += 1;
         }
-        let entry = op.entry(&self.journal, &self.partitions);
-        let entry = if op.writes() { self.starved.entry(slot, entry) } else { entry };
+        let ticket = &self.tickets[slot as usize];
+        let entry = if ticket.flushing.is_some() {
+            opcode::Fsync::new(types::Fd(op.written_fd())).flags(types::FsyncFlags::DATASYNC).build()
+        } else {
+            let entry = op.entry(&self.journal, &self.partitions, ticket.bytes_max());
+            if op.writes() { self.starved.entry(slot, entry) } else { entry }
+        };
         // SAFETY: the operation in its slot owns the memory and is taken out only by its completion; the shared zeros
         // are reference-counted.
         unsafe { ring.push(entry, Tag::slot(Kind::Disk, slot)) };
@@ -625,17 +682,17 @@ impl Op {
         matches!(self, Self::Prepare(_) | Self::File(_) | Self::Dir(_))
     }
 
-    /// Builds the io_uring operation of the next step.
-    fn entry(&mut self, journal: &Journal, partitions: &Partitions) -> squeue::Entry {
+    /// Builds the io_uring operation of the next step, which writes at most `bytes_max`.
+    fn entry(&mut self, journal: &Journal, partitions: &Partitions, bytes_max: usize) -> squeue::Entry {
         match self {
-            Self::Write(write) => write.entry(),
+            Self::Write(write) => write.entry(bytes_max),
             Self::SyncJournal { fd, .. } => {
                 let fd = types::Fd(fd.as_raw_fd());
                 opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build()
             }
             Self::Read { fd, read } => read.entry(fd.as_raw_fd()),
-            Self::Prepare(prepare) => prepare.entry(journal),
-            Self::File(job) => job.entry(partitions),
+            Self::Prepare(prepare) => prepare.entry(journal, bytes_max),
+            Self::File(job) => job.entry(partitions, bytes_max),
             Self::Dir(job) => job.entry(journal, partitions),
             Self::FlushAbove => opcode::Fsync::new(types::Fd(partitions.dir.as_raw_fd())).build(),
             Self::WriteBack(back) => opcode::SyncFileRange::new(types::Fd(back.fd.as_raw_fd()), back.len)

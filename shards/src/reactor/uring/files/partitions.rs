@@ -50,6 +50,8 @@ pub(in crate::reactor::uring) struct Partitions {
     /// The partitions whose folder is known to survive a crash, because this process has flushed its directory entry.
     pub lasting: BTreeSet<PartitionId>,
     pub evicted: u64,
+    /// The files of which a slice is being flushed for the disk scheduler.
+    pub slice_flushes: Vec<FileName>,
 }
 
 struct Open {
@@ -108,6 +110,7 @@ impl Partitions {
             removals: 0,
             lasting: BTreeSet::new(),
             evicted: 0,
+            slice_flushes: Vec::new(),
         })
     }
 
@@ -199,7 +202,7 @@ impl Partitions {
     /// Handles the completion of a flush that the log requested, and returns the result to report.
     ///
     /// The kernel reports a write error only once, possibly to the flush that precedes closing the file
-    /// ([`Self::next_leaving`]).
+    /// ([`Self::next_leaving`]) or to that of a slice.
     /// - If that other flush has failed, its error is returned.
     /// - If that other flush is still running, a success proves nothing. The result is `None`, and the caller must
     ///   flush again.
@@ -212,7 +215,7 @@ impl Partitions {
             return Some(result);
         }
         let open = &self.open[&flush.file];
-        if open.is_leaving && result.is_ok() {
+        if (open.is_leaving || self.slice_flushes.contains(&flush.file)) && result.is_ok() {
             return None;
         }
         let result = open.failed.map_or(result, Err);
@@ -239,6 +242,13 @@ impl Partitions {
         }
         drop(flush);
         self.close_unused(self.open_max);
+    }
+
+    /// Keeps the `failure` of a slice's flush for the log's next flush of the file.
+    pub(super) fn on_slice_flushed(&mut self, file: FileName, failure: Option<DiskError>) {
+        let at = self.slice_flushes.iter().position(|flushing| *flushing == file);
+        self.slice_flushes.swap_remove(at.expect("its start was noted"));
+        self.update(file, |open| open.failed = open.failed.or(failure));
     }
 
     /// Whether the flushed file is still open under the same descriptor.
@@ -402,6 +412,16 @@ mod tests {
         partitions.left(flush, Ok(()));
         assert_eq!(partitions.open.len(), 3);
         assert_eq!(partitions.next_leaving().unwrap().file, file(0));
+    }
+
+    #[test]
+    fn the_log_hears_of_a_slice_whose_flush_failed() {
+        let mut partitions = full();
+        partitions.slice_flushes.push(file(0));
+        let flush = partitions.flush(file(0)).unwrap();
+        assert_eq!(partitions.flushed(&flush, Ok(())), None);
+        partitions.on_slice_flushed(file(0), Some(DiskError::Io(5)));
+        assert_eq!(partitions.flushed(&flush, Ok(())), Some(Err(DiskError::Io(5))));
     }
 
     #[test]

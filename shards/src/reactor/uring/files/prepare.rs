@@ -8,7 +8,7 @@
 #![expect(unsafe_code, reason = "driver: an opened descriptor comes as a bare number")]
 
 use std::ffi::CString;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::rc::{Rc, Weak};
 
 use io_uring::{opcode, squeue, types};
@@ -24,17 +24,34 @@ use crate::refusals::Feature;
 /// The number of zero bytes that one operation writes.
 const PIECE: usize = 1024 * 1024;
 
+/// A file gets no further zeros once this much bulk was written to the journal meanwhile. Bulk gains little from them,
+/// and will need the file before they are done.
+const BULK_BYTES_MAX: usize = 8 * 1024 * 1024;
+
 /// A shared buffer of zeros for filling new journal files. It is allocated only while a file is being prepared.
 #[derive(Default)]
-pub(super) struct Zeros(Weak<AlignedBuf>);
+pub(super) struct Zeros {
+    buffer: Weak<AlignedBuf>,
+    /// The bulk that the journal has written since the last file was begun.
+    bulk_bytes: usize,
+}
 
 impl Zeros {
     pub fn get(&mut self) -> Rc<AlignedBuf> {
-        self.0.upgrade().unwrap_or_else(|| {
+        self.bulk_bytes = 0;
+        self.buffer.upgrade().unwrap_or_else(|| {
             let zeros = Rc::new(AlignedBuf::zeroed(PIECE));
-            self.0 = Rc::downgrade(&zeros);
+            self.buffer = Rc::downgrade(&zeros);
             zeros
         })
+    }
+
+    pub fn on_bulk(&mut self, bytes: usize) {
+        self.bulk_bytes = self.bulk_bytes.saturating_add(bytes);
+    }
+
+    pub fn are_in_the_way(&self) -> bool {
+        self.bulk_bytes >= BULK_BYTES_MAX
     }
 }
 
@@ -62,6 +79,9 @@ pub(super) struct Prepare {
     /// The buffer of zeros, or `None` if the file's blocks are to be allocated but not zero-filled.
     zeros: Option<Rc<AlignedBuf>>,
     step: Step,
+    is_allocated: bool,
+    /// Whether the remaining zeros may be left out.
+    pub is_needed_soon: bool,
 }
 
 impl Prepare {
@@ -77,6 +97,8 @@ impl Prepare {
             name: c_string(file.to_string()),
             zeros,
             step: Step::Open,
+            is_allocated: false,
+            is_needed_soon: false,
         }
     }
 
@@ -85,10 +107,19 @@ impl Prepare {
         matches!(self.step, Step::Zero { .. })
     }
 
+    /// Returns how many zeros the current step may write.
+    pub fn unwritten(&self) -> usize {
+        if let Step::Zero { done } = self.step { (self.size - done).min(PIECE as u64) as usize } else { 0 }
+    }
+
+    pub fn raw_fd(&self) -> RawFd {
+        self.fd.as_ref().map_or(-1, AsRawFd::as_raw_fd)
+    }
+
     /// Builds the io_uring operation for the current step. The operation points only to memory that `self` keeps alive.
-    pub fn entry(&mut self, journal: &Journal) -> squeue::Entry {
+    pub fn entry(&mut self, journal: &Journal, bytes_max: usize) -> squeue::Entry {
         let dir = types::Fd(journal.dir.as_raw_fd());
-        let fd = types::Fd(self.fd.as_ref().map_or(-1, AsRawFd::as_raw_fd));
+        let fd = types::Fd(self.raw_fd());
         match self.step {
             Step::Open => {
                 let flags = journal.flags() | OFlags::CREATE | OFlags::TRUNC;
@@ -101,7 +132,7 @@ impl Prepare {
                 opcode::Fallocate::new(fd, self.size).mode(Feature::Fallocate.spoiler().cast_signed()).build()
             }
             Step::Zero { done } => {
-                let len = u32::try_from((self.size - done).min(PIECE as u64)).expect("a piece is 1 MiB");
+                let len = u32::try_from(self.unwritten().min(bytes_max)).expect("a piece is 1 MiB");
                 // A file system that cannot allocate gets zeros in any case.
                 let zeros = self.zeros.get_or_insert_with(|| Rc::new(AlignedBuf::zeroed(PIECE)));
                 opcode::Write::new(fd, zeros.as_ptr(), len).offset(done).build()
@@ -132,6 +163,7 @@ impl Prepare {
             (Step::Open, Err(error)) => return Some(Err(error)),
             (Step::Allocate, Ok(_)) if self.zeros.is_none() => self.step = Step::Flush,
             (Step::Allocate, Ok(_) | Err(DiskError::Io(libc::EOPNOTSUPP))) => {
+                self.is_allocated = result >= 0;
                 self.step = Step::Zero { done: 0 }
             }
             (Step::Zero { .. }, Ok(0)) => self.step = Step::Unlink(DiskError::Io(libc::EIO)),
@@ -139,7 +171,8 @@ impl Prepare {
                 let done = done + n as u64;
                 // Direct I/O can continue only at the start of a sector.
                 let whole = done - done % SECTOR as u64;
-                self.step = if done >= self.size { Step::Flush } else { Step::Zero { done: whole } };
+                let is_done = done >= self.size || (self.is_allocated && self.is_needed_soon);
+                self.step = if is_done { Step::Flush } else { Step::Zero { done: whole } };
             }
             (Step::Flush, Ok(_)) => self.step = Step::Rename,
             (Step::Rename, Ok(_)) => self.step = Step::FlushDir,

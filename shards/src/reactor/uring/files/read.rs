@@ -56,6 +56,10 @@ impl Read {
         }
     }
 
+    pub fn unread(&self) -> usize {
+        self.room - self.done
+    }
+
     pub fn entry(&mut self, fd: RawFd) -> squeue::Entry {
         let start = self.buffer.as_ptr().wrapping_add(self.done);
         let len = u32::try_from(self.room - self.done).expect("a read is at most TRANSFER_MAX");

@@ -324,6 +324,7 @@ impl Links {
             recv: Recv::None,
             cancelled: false,
             receive_on: true,
+            is_held: false,
             bulky: false,
             reserved: 0,
             send: SendQueue::default(),
@@ -354,6 +355,17 @@ impl Links {
             conn.stop_receiving(ring);
         }
         self.mark(slot);
+    }
+
+    /// Stops or resumes receiving because of the connection's frames in the driver's backlog.
+    pub fn hold(&mut self, ring: &mut Ring, id: ConnId, is_held: bool) {
+        let Some((slot, conn)) = self.find(id).filter(|(_, conn)| conn.is_held != is_held) else { return };
+        conn.is_held = is_held;
+        if is_held {
+            conn.stop_receiving(ring);
+        } else {
+            self.mark(slot);
+        }
     }
 
     pub fn limit_frames(&mut self, ring: &mut Ring, id: ConnId, bytes_max: Option<u32>) {
@@ -569,7 +581,11 @@ impl Links {
                     self.idle.cancel(slot);
                     self.free.push(slot);
                 }
-            } else if conn.receive_on && matches!(conn.recv, Recv::None) && !conn.waits_for_handshake() {
+            } else if conn.receive_on
+                && !conn.is_held
+                && matches!(conn.recv, Recv::None)
+                && !conn.waits_for_handshake()
+            {
                 let had = conn.reserved;
                 if !conn.has_room(&mut self.intake) {
                     continue;

@@ -80,6 +80,7 @@ pub(super) struct Echo {
     outputs: VecDeque<Output<NoFront>>,
     seen: Arc<Mutex<Seen>>,
     deadline: Option<Instant>,
+    is_hurried: bool,
 }
 
 impl Echo {
@@ -234,6 +235,10 @@ impl Machine for Echo {
     fn poll_timeout(&self) -> Option<Instant> {
         self.deadline
     }
+
+    fn hurried_until(&self) -> Instant {
+        Instant::from_nanos(if self.is_hurried { u64::MAX } else { 0 })
+    }
 }
 
 /// A temporary folder that is removed when this is dropped.
@@ -264,6 +269,8 @@ pub(super) struct Options {
     pub unsent_max: usize,
     pub journal: Option<PathBuf>,
     pub open_files_max: usize,
+    /// The shards that always expect small durable appends.
+    pub hurried: &'static [u16],
 }
 
 impl Default for Options {
@@ -276,6 +283,7 @@ impl Default for Options {
             unsent_max: usize::MAX,
             journal: None,
             open_files_max: 64,
+            hurried: &[],
         }
     }
 }
@@ -295,6 +303,7 @@ pub(super) fn run(options: &Options) -> Running {
         .map(|k| {
             let (shards, unsent_max, seen) =
                 (options.shards, options.unsent_max, Arc::clone(&seen[usize::from(k)]));
+            let is_hurried = options.hurried.contains(&k);
             ShardSetup {
                 shard: ShardId(k),
                 core: None,
@@ -316,6 +325,7 @@ pub(super) fn run(options: &Options) -> Running {
                     outputs: VecDeque::new(),
                     seen,
                     deadline: None,
+                    is_hurried,
                 }),
             }
         })

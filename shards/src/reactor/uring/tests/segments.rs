@@ -423,3 +423,31 @@ fn a_file_with_two_names_is_neither_written_nor_reused_and_its_last_name_returns
     assert_eq!(read(&mut running, 2, 0, 1)[..], [0], "a file that is open can be replaced");
     assert_eq!(running.stop(), [ShardExit::Stopped]);
 }
+
+#[test]
+fn what_the_scheduler_cuts_into_slices_arrives_whole() {
+    for hurried in [&[][..], &[0], &[1], &[0, 1]] {
+        let mut running = run(&Options { shards: 2, hurried, ..Options::default() });
+        // A shard that has answered has had its first turn.
+        running.link(1).send(crate::mail::FromControl::Stats { id: 1 }).unwrap();
+        running.recv(1);
+        let content = Bytes::from(super::echo::pattern(17 * MIB as usize + 77, 1));
+        let parts = vec![content.slice(..1000), content.slice(1000..300_000), content.slice(300_000..)];
+        all_work(&mut running, vec![prepare(1, 1, 3 * MIB), put(seg(1, 0), 5, parts)]);
+        let write = |position, byte, sync| DiskOp::Write {
+            op: OP,
+            file: FileNo(1),
+            position,
+            parts: sectors(255, byte),
+            sync,
+        };
+        let sync = DiskOp::Sync { op: OP, file: seg(1, 0) };
+        all_work(&mut running, vec![write(0, 7, true), write(MIB, 8, false), sync]);
+        assert!(get(&mut running, seg(1, 0), 5, 18 << 20).unwrap() == content);
+        let expected =
+            [vec![7; 255 * 4096], vec![0; 4096], vec![8; 255 * 4096], vec![0; 257 * 4096]].concat();
+        assert!(read(&mut running, 1, 0, 3 << 20) == expected);
+        let steps = running.counter("disk_steps_scheduled");
+        assert!(if hurried.is_empty() { steps == 0 } else { steps > 12 }, "{hurried:?}: {steps}");
+    }
+}

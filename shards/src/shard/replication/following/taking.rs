@@ -406,7 +406,11 @@ impl Replication {
         }
         self.learn(replicas, slot, epoch, ends);
         if replicas.partitions.get(slot).is_some_and(|p| p.durability() == Durability::Replicated) {
-            self.owe_ack(slot);
+            if replicas.must_slow_leader(slot) {
+                self.after_flush.insert((replicas.storage.last_marker(), slot));
+            } else {
+                self.owe_ack(slot);
+            }
         }
         Ok(())
     }
@@ -457,6 +461,7 @@ impl Replication {
             replicas.count_producers(slot);
         }
         replicas.partitions.note_flushing(marker, slot, end);
+        replicas.on_replicated(slot, len);
         self.counters.bytes_in += len as u64;
         Ok(Some(len))
     }
@@ -469,6 +474,13 @@ impl Replication {
             && !std::mem::replace(&mut followed.owes_ack, true)
         {
             following.acks.push(slot);
+        }
+    }
+
+    /// Sends the acknowledgements that waited because the journal was behind.
+    pub fn release_acks(&mut self) {
+        for (_, slot) in self.after_flush.clone() {
+            self.owe_ack(slot);
         }
     }
 

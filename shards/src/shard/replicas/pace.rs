@@ -1,0 +1,70 @@
+//! Keeps bulk out of the journal while small durable appends are about.
+//!
+//! The journal is flushed in order, so an append waits for all bulk before it. While the shard is *hurried*, only a
+//! window of bulk, or one batch, may be unflushed. The small appends that came meanwhile are flushed before the next one.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::log::journal::Marker;
+use crate::time::Instant;
+
+/// How long a shard stays hurried after a small durable append.
+const HURRY: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(super) struct Pace {
+    pub hurried_until: Instant,
+    pub window_bytes: usize,
+    /// The unflushed bulk by journal write, and its sum.
+    bulk: VecDeque<(Marker, usize)>,
+    bulk_bytes: usize,
+    /// `gate <= small`: the journal write of the newest small durable append, and the one that large appends wait for.
+    small: Marker,
+    gate: Marker,
+    flushed: Marker,
+}
+
+impl Pace {
+    pub fn new(window_bytes: usize) -> Self {
+        let (small, gate, flushed) = (Marker(0), Marker(0), Marker(0));
+        let (hurried_until, bulk) = (Instant::ZERO, VecDeque::new());
+        Self { hurried_until, window_bytes, bulk, bulk_bytes: 0, small, gate, flushed }
+    }
+
+    pub fn hurry(&mut self, now: Instant) {
+        self.hurried_until = now + HURRY;
+    }
+
+    pub fn on_small(&mut self, marker: Marker) {
+        self.small = marker;
+    }
+
+    pub fn on_bulk(&mut self, now: Instant, marker: Marker, len: usize) {
+        if now >= self.hurried_until {
+            return;
+        }
+        match self.bulk.back_mut() {
+            Some((last, bytes)) if *last == marker => *bytes += len,
+            _ => self.bulk.push_back((marker, len)),
+        }
+        self.bulk_bytes += len;
+    }
+
+    pub fn on_flushed(&mut self, upto: Marker) {
+        self.flushed = upto;
+        while let Some(&(marker, bytes)) = self.bulk.front()
+            && marker <= upto
+        {
+            self.bulk.pop_front();
+            self.bulk_bytes -= bytes;
+            self.gate = self.small;
+        }
+    }
+
+    /// Whether `len` bytes of bulk must wait for the next flush.
+    pub fn holds(&self, now: Instant, len: usize, is_small: bool) -> bool {
+        let is_full = self.bulk_bytes > 0 && self.bulk_bytes + len > self.window_bytes;
+        now < self.hurried_until && (is_full || (!is_small && self.flushed < self.gate))
+    }
+}

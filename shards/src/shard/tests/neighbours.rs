@@ -1,0 +1,151 @@
+//! Tests of a quiet producer beside one that writes bulk.
+
+use super::cluster::*;
+use super::*;
+
+const BULK: u64 = 1;
+const QUIET: u64 = 2;
+
+/// Returns a leader of the partitions 0 (`replicated`) and 1 (`fsync`), which has written its first records.
+fn rig(fairness: Fairness, adjust: impl FnOnce(&mut StorageConfig)) -> Rig {
+    let mut config = Rig::config(NODE, ShardId(0), u64::MAX, ReplicationConfig::default());
+    (config.storage.journal.backlog_bytes_max, config.storage.unmoved_bytes_soft) = (2 << 20, 32 << 20);
+    adjust(&mut config.storage);
+    let shard = Shard::new(config, Echo { is_ready: true }).with_fairness(fairness);
+    let mut rig = Rig::of(shard, BTreeMap::new(), Instant::from_nanos(1));
+    rig.assign(0, Some(NODE), 1, replicated());
+    rig.assign(1, Some(NODE), 1, PartitionConfig::default());
+    rig.run_disk();
+    rig
+}
+
+fn send(rig: &mut Rig, conn: u64, index: u32, len: usize) -> u64 {
+    rig.tokens += 1;
+    let reply_to = ReplyTo { shard: OTHER_SHARD, conn: ConnId(conn), token: Token(rig.tokens) };
+    let op = Op::Append {
+        acks: Acks::All,
+        deadline: rig.now + Duration::from_secs(30),
+        records: batch(&"a".repeat(len)),
+    };
+    rig.handle(Input::Mail(ShardMail::Op { reply_to, partition: partition(index), op }));
+    rig.tokens
+}
+
+fn appended(rig: &Rig) -> u64 {
+    rig.shard.replicas.stats.batches_appended
+}
+
+/// Runs the disk until `token` is answered. Returns the bytes that it wrote meanwhile.
+fn written_until(rig: &mut Rig, token: u64) -> usize {
+    let mut bytes = 0;
+    while rig.base(token).is_none() {
+        let op = rig.slow.pop_front().expect("the append waits for the disk");
+        if let DiskOp::Write { parts, .. } = &op {
+            bytes += parts.iter().map(Bytes::len).sum::<usize>();
+        }
+        let event = rig.do_disk(op);
+        rig.handle(Input::Disk(event));
+    }
+    bytes
+}
+
+#[test]
+fn a_backlog_holds_and_queues_only_the_producer_that_causes_it() {
+    let mut rig = rig(Fairness::default(), |_| {});
+    let bulk: Vec<u64> = (0..30).map(|_| send(&mut rig, BULK, 0, 200_000)).collect();
+    assert!(appended(&rig) < 30 && rig.answer(bulk[12]).is_none(), "bulk is held, and then queued");
+    for _ in 0..100 {
+        let token = send(&mut rig, QUIET, 0, 200);
+        assert!(rig.base(token).is_some());
+    }
+}
+
+#[test]
+fn only_the_producer_that_fills_the_memory_is_throttled() {
+    let mut rig = rig(Fairness::default(), |storage| {
+        storage.journal.backlog_bytes_max = 64 << 20;
+        (storage.unmoved_bytes_soft, storage.unmoved_bytes_max) = (1 << 20, 8 << 20);
+    });
+    let mut throttle = |conn, len| {
+        let token = send(&mut rig, conn, 0, len);
+        match rig.answer(token) {
+            Some(Answer::Appended(Ok(appended))) => appended.throttle,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert!((0..20).map(|_| throttle(BULK, 200_000)).max() > Some(Duration::ZERO));
+    assert_eq!(throttle(QUIET, 200), Duration::ZERO);
+}
+
+#[test]
+fn producers_that_wait_for_room_get_equal_bytes() {
+    let mut rig = rig(Fairness::default(), |_| {});
+    (0..20).for_each(|_| _ = send(&mut rig, 9, 1, 200_000));
+    let large: Vec<u64> = (0..5).map(|_| send(&mut rig, 3, 1, 400_000)).collect();
+    let small: Vec<u64> = (0..8).map(|_| send(&mut rig, 4, 1, 190_000)).collect();
+    rig.run_disk();
+    let [large, small] =
+        [large, small].map(|all| Vec::from_iter(all.into_iter().map(|token| rig.base(token).unwrap())));
+    assert!(large.is_sorted() && small.is_sorted());
+    assert!(large[1] < small[7] && small[7] < large[4], "{large:?} {small:?}");
+}
+
+#[test]
+fn a_small_durable_append_waits_for_one_batch_of_bulk_at_most() {
+    for index in [0, 1] {
+        let mut rig = rig(Fairness::default(), |_| {});
+        let first = send(&mut rig, QUIET, 1, 200);
+        written_until(&mut rig, first);
+        (0..10).for_each(|_| _ = send(&mut rig, BULK, index, 400_000));
+        let mut waited = Vec::new();
+        while appended(&rig) < 11 + waited.len() as u64 {
+            let token = send(&mut rig, QUIET, 1, 200);
+            waited.push(written_until(&mut rig, token));
+        }
+        // The first batches of bulk passed as modest.
+        assert!(waited.len() > 5 && waited[1..].iter().all(|&bytes| bytes < 450_000), "{waited:?}");
+    }
+}
+
+#[test]
+fn bulk_has_the_whole_journal_again_when_the_small_appends_end() {
+    let mut rig = rig(Fairness::default(), |_| {});
+    send(&mut rig, QUIET, 1, 200);
+    (0..8).for_each(|_| _ = send(&mut rig, BULK, 1, 400_000));
+    assert!(appended(&rig) < 5);
+    rig.after(Duration::from_secs(2));
+    assert_eq!(appended(&rig), 9);
+}
+
+#[test]
+fn a_turn_appends_a_bounded_amount_of_bulk_and_all_that_is_modest() {
+    let mut rig = rig(Fairness { turn_bytes: 500_000, modest_bytes: 1000, ..Fairness::default() }, |_| {});
+    (0..6).for_each(|_| _ = send(&mut rig, BULK, 0, 200_000));
+    send(&mut rig, QUIET, 0, 200);
+    for expected in [3, 5, 7] {
+        assert_eq!(appended(&rig), expected);
+        rig.now = rig.shard.poll_timeout().unwrap();
+        rig.handle(Input::Timeout);
+    }
+}
+
+#[test]
+fn a_follower_whose_disk_is_behind_slows_only_the_partition_that_fills_it() {
+    let mut cluster = Cluster::new();
+    cluster.backlog_bytes_max = 2 << 20;
+    cluster.start(on(B), BTreeMap::new());
+    cluster.tell_nodes();
+    (0..2).for_each(|index| cluster.assign(index, A, 1, &[A, B, C], replicated()));
+    cluster.slow_disks.insert(B);
+    let is_answered = |cluster: &mut Cluster, conn, index, len| {
+        let token = send(cluster.rig(A), conn, index, len);
+        cluster.run();
+        cluster.rig(A).base(token).is_some()
+    };
+    assert!((0..12).any(|_| !is_answered(&mut cluster, BULK, 0, 200_000)));
+    let held = cluster.rig(A).tokens;
+    assert!(is_answered(&mut cluster, QUIET, 1, 200));
+    cluster.slow_disks.clear();
+    cluster.run();
+    assert!(cluster.rig(A).base(held).is_some());
+}
