@@ -14,8 +14,6 @@
 //!
 //! The offset ranges of consecutive frames must not overlap. Gaps are allowed only in a compacted segment.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 
 use super::super::disk::{Purpose, SegmentName};
@@ -25,10 +23,10 @@ use super::super::segment::index::{INTERVAL_BYTES, IndexEntry};
 use super::super::segment::scan::{BadFrame, FIRST_FRAME, Frame, Scanned};
 use super::ahead::{self, Plan};
 use super::content::{BATCHES_MAX, Content};
-use super::cursors::{Cursors, Spot};
-use super::indexes::Indexes;
-use super::windows::{Found, Place, Windows};
-use super::{ReadFault, ReadOutput, ReaderStats};
+use super::cursors::Spot;
+use super::known::Known;
+use super::windows::{Found, Place};
+use super::{ReadFault, ReadOutput};
 use crate::batch;
 use crate::ids::{Offset, PartitionId};
 use crate::log::Slot;
@@ -37,21 +35,6 @@ use crate::log::Slot;
 pub(super) const SEGMENTS_MAX: usize = 4;
 /// A segment up to this size is scanned from its start, and its index is not loaded.
 const UNINDEXED_BYTES_MAX: u64 = 2 * INTERVAL_BYTES;
-
-/// State shared by all jobs of a reader: disk read sizes, cached file data, indexes, cursors and counters.
-#[derive(Debug)]
-pub(super) struct Known {
-    /// Bytes per disk read for a low-priority sequential consumer. The size shrinks while the shard is writing.
-    pub read_bytes: u32,
-    /// Bytes per disk read for a high-priority sequential consumer. Writes do not shrink this size.
-    pub urgent_read_bytes: u32,
-    pub windows: Windows,
-    pub indexes: Indexes,
-    pub cursors: Cursors,
-    /// Segments in which a read has found damage. They are read past the page cache, which may hold a bad copy.
-    pub suspects: BTreeSet<SegmentName>,
-    pub stats: ReaderStats,
-}
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Goal {

@@ -6,8 +6,8 @@
 //! memory of the windows.
 //!
 //! When a consumer reads sequentially, its next windows are prefetched (`ahead.rs`), about one in each turn of the
-//! shard's loop. Large disk reads that are not urgent yield to writes (`pace.rs`). Small and urgent disk reads have their own queue, so they are not held up. Each queue is served
-//! in FIFO order.
+//! shard's loop. Large disk reads that are not urgent yield to writes (`pace.rs`). Small and urgent disk reads have their own
+//! queue, so they are not held up. Each queue is served in FIFO order.
 //!
 //! The reader never writes. It never returns a batch that has a bad checksum, or whose part of the file was removed or
 //! truncated. Cached windows and indexes stay within their memory budgets, except that a single index may exceed the
@@ -18,6 +18,7 @@ mod content;
 mod cursors;
 mod indexes;
 mod job;
+mod known;
 mod pace;
 #[cfg(test)]
 mod tests;
@@ -35,7 +36,8 @@ pub use self::ReadOutput as Stretch;
 pub(super) use self::content::Content;
 use self::cursors::Cursors;
 use self::indexes::Indexes;
-use self::job::{Goal, Job, Known, Walk};
+use self::job::{Goal, Job, Walk};
+use self::known::Known;
 use self::pace::Pace;
 use self::turns::Turns;
 use self::windows::{Place, Windows};
