@@ -157,7 +157,9 @@ impl Replicas {
             return true;
         }
         let fairness = self.shares.fairness;
-        if self.pace.holds(self.now, len, len <= fairness.small_bytes) {
+        // A repeated batch counts as bulk and writes nothing, so there may be no flush to wait for.
+        let is_flushing = !self.storage.is_flushed(self.storage.last_marker());
+        if is_flushing && self.pace.holds(self.now, len, len <= fairness.small_bytes) {
             self.storage.flush_soon();
             self.timers.set_at_latest(Timer::Room, self.pace.hurried_until);
             return false;

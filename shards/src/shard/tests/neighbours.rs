@@ -2,6 +2,8 @@
 
 use super::cluster::*;
 use super::*;
+use crate::batch::BatchProducer;
+use crate::ids::{ProducerEpoch, ProducerId, Sequence};
 
 const BULK: u64 = 1;
 const QUIET: u64 = 2;
@@ -148,4 +150,18 @@ fn a_follower_whose_disk_is_behind_slows_only_the_partition_that_fills_it() {
     cluster.slow_disks.clear();
     cluster.run();
     assert!(cluster.rig(A).base(held).is_some());
+}
+
+#[test]
+fn bulk_that_wrote_nothing_holds_up_no_further_bulk() {
+    let mut rig = rig(Fairness { modest_bytes: 1000, ..Fairness::default() }, |_| {});
+    send(&mut rig, QUIET, 1, 200);
+    rig.run_disk();
+    let producer = BatchProducer { id: ProducerId(7), epoch: ProducerEpoch(0), base_sequence: Sequence(0) };
+    let records = BatchBuilder::new().producer(producer).record(1, None, Some(&[0; 300_000])).build();
+    for _ in 0..3 {
+        let token = rig.append(1, Acks::All, records.clone());
+        rig.run_disk();
+        assert_eq!(rig.base(token), Some(1));
+    }
 }
