@@ -47,6 +47,7 @@ const PACKAGES: [Package; 2] = [
             ("frame", Pure(0)),
             ("stream", Pure(0)),
             ("mail", Pure(0)),
+            ("quorum", Pure(0)),
             ("repair", Pure(0)),
             ("stats", Pure(0)),
             ("observation", Pure(0)),

@@ -24,6 +24,8 @@ pub mod mail;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod observation;
 pub mod partition;
+#[doc(hidden)]
+pub mod quorum;
 #[cfg(feature = "uring")]
 pub mod reactor;
 #[doc(hidden)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::ids::{LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId, RegistrationEpoch};
+use crate::quorum::Quorum;
 
 /// The longest list of damaged replicas that a shard reports.
 pub const DAMAGED_LISTED_MAX: usize = 256;
@@ -17,8 +18,10 @@ pub enum Directive {
     /// Lists all nodes whenever one changes. A shard that never gets this compares no logs and repairs nothing from
     /// other nodes.
     Peers(Arc<[Peer]>),
-    /// Precedes the assignments in which this node leads a partition as the only member of its ISR.
+    /// Precedes the assignments in which this node leads a partition as the only member of its ISR, or by quorum.
     Elected(Vec<Elected>),
+    /// Precedes the assignments of partitions that commit by quorum. An assignment without it commits by the whole ISR.
+    Quorums(Vec<(PartitionId, Quorum)>),
     /// Checks all segments now, and replaces the checkpoint.
     Verify,
     /// Gives up the records of a partition that no running replica has. Only its elected leader acts on this.
@@ -35,12 +38,14 @@ pub struct Peer {
     pub repairs: bool,
     /// Whether its roles allow it to lead.
     pub may_lead: bool,
+    /// Whether its release says when its disk stalls, and takes the lead from a node that says so.
+    pub reports_stalls: bool,
 }
 
 impl Peer {
-    /// Describes a node that takes part in repairs and may lead.
+    /// Describes a node that takes part in everything and may lead.
     pub fn new(node: NodeId) -> Self {
-        Self { node, repairs: true, may_lead: true }
+        Self { node, repairs: true, may_lead: true, reports_stalls: true }
     }
 }
 

@@ -22,6 +22,8 @@
 //! - The new leader comes from the old leader's ISR. If the ISR has no other member, no new leader is elected.
 //! - The new leader is in a newer epoch, so it has stopped replicating from the old leader. Without that replica, the
 //!   old leader can neither acknowledge `acks=all` writes nor advance its high watermark.
+//! - Where a quorum commits, the new leader first hears from so many replicas in the newer epoch that the others are too
+//!   few for a quorum (rule R49 in `shards/README.md`).
 //! - Consumers of the old leader see only records below its high watermark. The new leader also has these records.
 //! - An `acks=1` write may be lost, as in any leader change.
 //!

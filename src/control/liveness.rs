@@ -1,7 +1,8 @@
-//! The failure detector, which decides which nodes the controller fences. It has two inputs:
+//! The failure detector, which decides which nodes the controller fences. It has three inputs:
 //!
 //! - *Hints*: reports from the gossip protocol, for example that a node has died.
 //! - *Silence*: the time since the Raft leader's last contact with a node.
+//! - *Refusals*: a node's host has refused a connection to its port, and no earlier connection is left.
 //!
 //! This module runs on the Raft leader's control core and is pure. It only proposes to fence a node, which takes effect
 //! once the log entry commits. A fenced node that is alive unfences itself.
@@ -15,6 +16,8 @@
 //!    live node from repeated false reports. The timeout halves for each [`CALM`] period in which the node is not
 //!    fenced again. A restart of the node resets the timeout.
 //! 6. No node is fenced twice within [`FENCE_AGAIN`], so that it does not flap between fenced and unfenced.
+//! 7. A refusal fences a node without delay, because its process has ended. A node that has come back from that or from
+//!    rule 2 without a restart is not fenced for a refusal until its timeout is the shortest again.
 //!
 //! A node may be fenced while its partition leadership lease is still valid. [`super::lease`] explains why this is
 //! safe.
@@ -40,6 +43,8 @@ pub const FENCE_AGAIN: Duration = Duration::from_secs(5);
 /// The timeout doubles whenever gossip gets the node fenced. It halves for each such interval since the node was last
 /// fenced.
 pub const CALM: Duration = Duration::from_secs(60);
+/// How long a refused connection counts. That is enough to elect a Raft leader, which then acts on it.
+const REFUSAL_HOLDS: Duration = Duration::from_secs(1);
 /// Maximum number of nodes that the failure detector tracks. The gossip protocol has the same limit.
 const NODES_MAX: usize = highwater_gossip::MEMBERS_MAX;
 
@@ -98,11 +103,7 @@ impl std::fmt::Display for Reason {
         match self {
             Self::Silent(time) => write!(f, "has not been heard from for {} ms", time.as_millis()),
             Self::Died(time) => {
-                write!(
-                    f,
-                    "is reported dead by other nodes, and has not been heard from for {} ms",
-                    time.as_millis()
-                )
+                write!(f, "is reported dead, and has not been heard from for {} ms", time.as_millis())
             }
             Self::Left => f.write_str("has announced that it is stopping"),
         }
@@ -122,6 +123,8 @@ pub struct Liveness {
 struct Known {
     incarnation: Incarnation,
     gone: Option<Gone>,
+    /// When a connection to the node was last refused, and the incarnation that was registered then.
+    refused: Option<(Instant, Incarnation)>,
     /// Time at which the node was last fenced.
     fenced_at: Option<Instant>,
     /// How often gossip has got this node fenced since the node last restarted. Each count doubles the timeout before
@@ -159,6 +162,16 @@ impl Liveness {
             Sign::Left => Some(Gone::Left),
             Sign::Suspected | Sign::Changed => known.gone,
         };
+    }
+
+    /// Records that a connection to `node` was refused. Returns whether that is news about a node that serves.
+    pub(crate) fn on_refused(&mut self, now: Instant, node: NodeId, image: &Image) -> bool {
+        // A node that starts is fenced, and its port may not be open yet.
+        let Some(info) = image.nodes.get(&node).filter(|info| !info.fenced) else { return false };
+        let known = self.nodes.entry(node).or_default();
+        let is_news = !known.is_refusing(now, info.incarnation);
+        known.refused = Some((now, info.incarnation));
+        is_news
     }
 
     /// Recomputes which nodes the controller should fence. `heard` gives the time since the controller's last contact
@@ -225,6 +238,9 @@ impl Known {
         if silent >= silence_max {
             return Some(Reason::Silent(silent));
         }
+        if self.is_refusing(now, registered) && self.returns_at(now) == 0 {
+            return Some(Reason::Died(silent));
+        }
         // A hint about a later incarnation than the registered one implies that the registered one has ended.
         match self.gone.filter(|_| self.incarnation >= registered)? {
             Gone::Left => Some(Reason::Left),
@@ -233,6 +249,10 @@ impl Known {
                 (silent >= asked).then_some(Reason::Died(silent))
             }
         }
+    }
+
+    fn is_refusing(&self, now: Instant, registered: Incarnation) -> bool {
+        self.refused.is_some_and(|(at, incarnation)| incarnation == registered && now < at + REFUSAL_HOLDS)
     }
 
     /// Returns how often gossip has got this node fenced, less one for each [`CALM`] period since the last fence.
@@ -366,6 +386,24 @@ mod tests {
         world.hint(5, Sign::Joined);
         world.hint(5, Sign::Died);
         assert!(world.silent(300).is_some());
+    }
+
+    #[test]
+    fn a_refused_connection_fences_at_once_but_not_a_later_life_and_not_again_if_it_was_wrong() {
+        let refuse = |world: &mut World| world.liveness.on_refused(world.now, OTHER, &world.image);
+        let mut world = World::new();
+        assert!(refuse(&mut world) && !refuse(&mut world));
+        world.pass(REFUSAL_HOLDS);
+        assert_eq!(world.silent(0), None, "it is forgotten");
+        refuse(&mut world);
+        let info = NodeInfo { id: OTHER, incarnation: Incarnation(5), ..NodeInfo::default() };
+        world.image.nodes.insert(OTHER, Arc::new(info));
+        assert_eq!(world.silent(0), None, "the node has restarted since");
+        refuse(&mut world);
+        assert_eq!(world.silent(0), Some(Reason::Died(Duration::ZERO)));
+        world.pass(FENCE_AGAIN);
+        refuse(&mut world);
+        assert_eq!(world.silent(0), None, "it has unfenced itself, so the last refusal was no death");
     }
 
     #[test]

@@ -333,6 +333,8 @@ fn delete_others(image: &Image, mut alter: AlterConfig) -> AlterConfig {
         // The flush settings are Kafka's names for one of them.
         ConfigResource::Cluster => topic_config::names()
             .filter(|name| !topic_config::CLUSTER_WIDE.contains(name) && !name.starts_with("flush."))
+            // A tool that knows only Kafka's settings must not change how records are committed.
+            .filter(|name| *name != "highwater.commit")
             .collect(),
         ConfigResource::Topic(_) => topic_config::names().collect(),
     };

@@ -82,8 +82,10 @@ impl FeatureLevel {
     /// Nodes that support this level compare and repair their logs. At this level and above, the metadata log may hold
     /// a leader's request to pass its lead on.
     pub const REPAIR: Self = Self(6);
+    /// Nodes that support this level report a stalled disk. At this level and above, topics may commit by quorum.
+    pub const QUORUM: Self = Self(7);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(6);
+    pub const HIGHEST: Self = Self(7);
 }
 
 impl Default for FeatureLevel {
@@ -151,6 +153,9 @@ pub struct Image {
     /// The members and assignments of consumer groups, by group name.
     groups: OrdMap<Arc<str>, Arc<StoredGroup>>,
     member_bytes: usize,
+    /// The partitions whose committed records may have fewer copies than are wanted now, each with the number that is
+    /// assured. An entry lasts until the leader confirms the wanted number (rule R48 in `shards/README.md`).
+    pub(crate) assured: OrdMap<PartitionId, usize>,
     /// The shard that owns this node's replica of each partition. This mapping is not replicated: each node chooses its
     /// own and stores it locally.
     local_shards: OrdMap<PartitionId, ShardId>,

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionEpoch, ProducerId, Revision, TopicId};
+use highwater_shards::ids::{
+    LeaderEpoch, NodeId, PartitionEpoch, PartitionId, ProducerId, Revision, TopicId,
+};
 use serde::{Deserialize, Serialize};
 
 use super::envelope::{self, EnvelopeError, Schema};
@@ -22,7 +24,9 @@ use super::listeners::Advertised;
 use super::quotas::{Entity, Rates};
 use super::security::Security;
 
-const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 6 };
+const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 7 };
+/// The snapshot schema used while the feature level is below [`FeatureLevel::QUORUM`]. It lacks [`Assured`].
+const WITHOUT_QUORUM: Schema = Schema { schema: 6, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below 5. It lacks the [`Level5`] fields.
 const WITHOUT_LEVEL_5: Schema = Schema { schema: 5, ..SNAPSHOT };
 /// The snapshot schema for feature levels below [`FeatureLevel::STORE`]. This schema omits the key-value store that
@@ -69,6 +73,9 @@ struct Level5 {
     security: Security,
     quotas: Vec<(Entity, Rates)>,
 }
+
+/// The partitions with fewer assured copies than are wanted. They are encoded after the [`Level5`] fields.
+type Assured = Vec<(PartitionId, usize)>;
 
 #[derive(Serialize, Deserialize)]
 struct Node {
@@ -192,12 +199,19 @@ pub fn encode(image: &Image) -> Vec<u8> {
         security: image.security.clone(),
         quotas: image.quotas.clone().into_iter().collect(),
     };
-    envelope::seal(SNAPSHOT, &(rest, level_5))
+    if image.feature_level < FeatureLevel::QUORUM {
+        return envelope::seal(WITHOUT_QUORUM, &(rest, level_5));
+    }
+    envelope::seal(SNAPSHOT, &(rest, level_5, Assured::from_iter(image.assured.clone())))
 }
 
 /// Decodes a snapshot of any schema version. Fields that an older version lacks are left empty.
-fn open(bytes: &[u8]) -> Result<(WithStore, Level5), EnvelopeError> {
+fn open(bytes: &[u8]) -> Result<(WithStore, Level5, Assured), EnvelopeError> {
     let older = match envelope::open(SNAPSHOT, bytes) {
+        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_QUORUM.schema => {
+            let (rest, level_5) = envelope::open(WITHOUT_QUORUM, bytes)?;
+            return Ok((rest, level_5, Assured::new()));
+        }
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_LEVEL_5.schema => {
             envelope::open(WITHOUT_LEVEL_5, bytes)?
         }
@@ -209,15 +223,16 @@ fn open(bytes: &[u8]) -> Result<(WithStore, Level5), EnvelopeError> {
         }
         opened => return opened,
     };
-    Ok((older, Level5::default()))
+    Ok((older, Level5::default(), Assured::new()))
 }
 
 /// Decodes the cluster metadata from the output of [`encode`]. A snapshot does not include this node's assignment of
 /// partitions to shards, so that assignment is empty.
 pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
-    let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5) = open(bytes)?;
+    let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5, assured) = open(bytes)?;
     let mut image = Image::default();
     image.store = KeyValues::restore(store);
+    image.assured = assured.into_iter().collect();
     image.security = level_5.security;
     image.quotas = level_5.quotas.into_iter().collect();
     image.revision = snapshot.revision;

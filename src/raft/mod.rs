@@ -530,6 +530,20 @@ impl Raft {
         }
     }
 
+    /// Lets this node vote although the lease of the leader `gone` still lasts, because that leader's port is closed.
+    ///
+    /// The lease only keeps a working leader from being disturbed: no read relies on it. An election still needs a
+    /// majority of voters that have each found the port closed.
+    #[doc(hidden)]
+    pub async fn give_up_on(&self, gone: NodeId) {
+        let vote = self.0.group.metrics().borrow_watched().vote;
+        if self.status().leader == Some(gone) {
+            // A transfer to another node ends the lease and starts no election. An error means that the group has ended.
+            let transfer = openraft::raft::TransferLeaderRequest::new(vote, types::raft_id(gone), None);
+            let _ = self.0.group.handle_transfer_leader(transfer).await;
+        }
+    }
+
     /// Proposes a change. Exactly one event reports its outcome.
     pub fn propose(&self, proposal: ProposalId, entry: &Entry) {
         let forever = entry.commands.iter().any(|command| matches!(command, Command::RegisterNode(_)));

@@ -31,6 +31,8 @@ use crate::net::{CallError, Class, Network};
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Delay between two attempts to send a proposal.
 const RETRY: Duration = Duration::from_millis(100);
+/// The first delay after a refusal, which doubles up to [`RETRY`]. A new leader refuses until its first round trip.
+const REFUSED_RETRY: Duration = Duration::from_millis(5);
 /// How long to wait for the leader's answer, which comes once the leader has applied the proposal.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(5);
 /// Delay before resending a proposal that the leader has confirmed, but that this node has not applied yet. A proposal
@@ -76,7 +78,7 @@ impl<N: Network> Proposer<N> {
     async fn settle(&self, tag: Tag, ask: Ask) {
         let payload = Payload::Entry { tag: Some(tag), body: ask.body };
         let until = Instant::now() + PATIENCE;
-        let mut in_doubt = false;
+        let (mut in_doubt, mut after_refusal) = (false, REFUSED_RETRY);
         for attempt in 0.. {
             if attempt > 0 {
                 self.counters.count(|stats| stats.proposals_repeated += 1);
@@ -99,7 +101,8 @@ impl<N: Network> Proposer<N> {
                     if !in_doubt && !ask.forever && Instant::now() >= until {
                         return self.fail(reason).await;
                     }
-                    RETRY
+                    let next = RETRY.min(after_refusal * 2);
+                    std::mem::replace(&mut after_refusal, next)
                 }
             };
             tokio::select! {

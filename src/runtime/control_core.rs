@@ -458,6 +458,7 @@ impl Loop {
         for effect in effects {
             match effect {
                 Effect::Input(input) => self.handle(input)?,
+                Effect::PortClosed(node) => self.core.control.on_refused(clock::now(), node),
                 Effect::Keep { cluster, founders } => {
                     let identity = &mut self.core.identity;
                     (identity.cluster_id, identity.founders) = (cluster.to_string(), founders);

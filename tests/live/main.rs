@@ -37,6 +37,7 @@ mod own_files;
 mod partitions;
 mod peers;
 mod process;
+mod quorum;
 mod rack;
 mod reassign;
 mod records;

@@ -301,6 +301,10 @@ impl Cluster {
         });
     }
 
+    pub fn signal(&self, which: usize, signal: Signal) {
+        self.nodes[which].as_ref().expect("all run").signal(signal);
+    }
+
     pub fn take(&mut self, which: usize) -> Node {
         self.nodes[which].take().expect("all run")
     }
@@ -399,10 +403,9 @@ fn torture(transport: &str, seconds: u64) {
                     cluster.spawn(which);
                 }
                 2 => {
-                    let node = cluster.nodes[which].as_ref().expect("all run");
-                    node.signal(Signal::STOP);
+                    cluster.signal(which, Signal::STOP);
                     std::thread::sleep(pause);
-                    node.signal(Signal::CONT);
+                    cluster.signal(which, Signal::CONT);
                 }
                 3 => {
                     let ended = cluster.take(which).stop();

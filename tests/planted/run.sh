@@ -44,6 +44,7 @@ simulate() {
         transactions) node=cluster first=8589934592 count=500 ;;
         damage) node=cluster first=17179869184 ;;
         forgetting) node=cluster first=34359738368 count=500 ;;
+        quorum) node=cluster first=68719476736 ;;
     esac
     [ $# -gt 1 ] || count=100
     said=$(env ${2:+"PLANTED=$2"} "$built/release/highwater-sim" --node "$node" --seeds "$first..$((first + count))" 2>&1)

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use highwater_shards::mail::Durability;
-use highwater_sim::cluster::config::{self, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, TRANSACTIONS_FROM};
+use highwater_sim::cluster::config::{
+    self, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, QUORUM_FROM, TRANSACTIONS_FROM,
+};
 use highwater_sim::cluster::{self, ClusterBuilder};
 use highwater_sim::config::{Config, Features, Topic};
 use highwater_sim::disk::Crash;
@@ -102,8 +104,10 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
     let with_transactions = TRANSACTIONS_FROM..TRANSACTIONS_FROM + share_of(12);
     let with_damage = DAMAGE_FROM..DAMAGE_FROM + share_of(40);
     let with_deletions = FORGETTING_FROM..FORGETTING_FROM + share_of(6);
-    for seed in
-        [without_groups, with_groups, with_transactions, with_damage, with_deletions].into_iter().flatten()
+    let by_quorum = QUORUM_FROM..QUORUM_FROM + share_of(40);
+    for seed in [without_groups, with_groups, with_transactions, with_damage, with_deletions, by_quorum]
+        .into_iter()
+        .flatten()
     {
         let outcome = cluster::run(seed, false);
         assert_eq!(outcome.violation, None, "seed {seed}");

@@ -104,6 +104,8 @@ pub struct Config {
     pub damage: Option<Damage>,
     /// Whether records are deleted and compacted, sooner than nodes come back. Such a run has transactions.
     pub forgets: bool,
+    /// Whether topics commit by quorum, an operator changes that, and disks stand still.
+    pub quorum: bool,
 }
 
 /// The two kinds of damage that a cluster promises to repair.
@@ -196,6 +198,7 @@ impl Config {
             rot: false,
             damage: None,
             forgets: false,
+            quorum: false,
         }
     }
 

@@ -170,7 +170,7 @@ impl<W: Wire> Plane<W> for ScriptedControl {
             Upset::LoseLeader => Change::LoseLeader,
             Upset::RaiseIsrMin => Change::RaiseIsrMin,
             Upset::WidenIsr => Change::WidenIsr,
-            Upset::Disturb | Upset::Operate => {
+            Upset::Disturb | Upset::Operate | Upset::Commit => {
                 unreachable!("only a cluster has other controllers and replicas")
             }
         };

@@ -93,6 +93,50 @@ pub(crate) fn decide(voters: &[Voter], patience: Patience) -> Verdict {
     }
 }
 
+/// Like [`decide`], for a partition that commits by quorum: only among `needed` eligible replicas is one sure to have a
+/// committed record (rule R49). So no log but the best will do, even if that is on a node that cannot lead.
+pub(crate) fn decide_by_quorum(voters: &[Voter], needed: usize, patience: Patience) -> Verdict {
+    if patience == Patience::Ended {
+        return decide(voters, patience);
+    }
+    let answers = || voters.iter().filter_map(|voter| Some((voter, voter.standing?)));
+    let count = |is: fn(&Standing) -> bool| answers().filter(|(v, log)| v.is_eligible && is(log)).count();
+    let is_proven = count(|log| log.is_proven) >= needed;
+    let has_all = answers().count() == voters.len();
+    // One more answer outvotes a replica that has lost records without knowing it.
+    let has_one_more = count(|_| true) > needed
+        || (voters.iter().filter(|voter| voter.is_eligible).count() <= needed
+            && answers().count() > needed
+            && voters.iter().all(|voter| voter.standing.is_some() || !voter.is_running));
+    let is_enough = is_proven
+        || (count(|log| !log.is_suspect) >= needed && (has_one_more || patience == Patience::Overdue))
+        || (has_all && answers().any(|(_, log)| !log.is_suspect));
+    if !is_enough {
+        return if has_all { Verdict::Stuck } else { Verdict::Wait };
+    }
+    let lacks = |log: &Standing| answers().any(|(_, other)| lacks_committed(log, &other));
+    let has_whole = count(|log| !log.is_suspect && !log.is_beyond_repair) >= needed
+        && answers().any(|(voter, log)| {
+            voter.is_eligible && !log.is_suspect && !log.is_blind && !log.is_beyond_repair && !lacks(&log)
+        });
+    // Other replicas can only add records that are not committed, unless a disk has lost some.
+    let needs_others = !is_proven || answers().any(|(voter, log)| voter.is_eligible && log.is_blind);
+    let counts = |(voter, log): &(&Voter, Standing)| {
+        (voter.is_eligible || needs_others) && !(log.is_beyond_repair && has_whole)
+    };
+    let best = answers().filter(counts).rev().max_by_key(|(voter, log)| {
+        let position = (log.joined, log.log_end);
+        (!lacks(log), position, !log.is_blind, voter.may_lead && voter.is_running)
+    });
+    let Some((best, log)) = best.filter(|(_, log)| !lacks(log)) else { return Verdict::Stuck };
+    // A log that ends in the same epoch, and no earlier, has all records of the best.
+    let has_best = |(_, own): &(&Voter, Standing)| {
+        (own.last_epoch, own.is_blind) == (log.last_epoch, log.is_blind)
+            && (own.log_end == log.log_end || (own.log_end > log.log_end && own.last_epoch.is_some()))
+    };
+    Verdict::Best(answers().take(1).filter(counts).find(has_best).map_or(best.node, |(own, _)| own.node))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

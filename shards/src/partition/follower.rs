@@ -143,14 +143,23 @@ impl Partition {
         if follower.epoch != epoch {
             return Err(Misfit::OtherEpoch);
         }
+        self.continues(header, follower.epoch)
+    }
+
+    /// Like [`Self::fits`], whatever the replica's role. `followed` is the newest epoch that the batch may have.
+    pub(crate) fn continues(
+        &self,
+        header: &BatchHeader,
+        followed: LeaderEpoch,
+    ) -> Result<(Offset, LeaderEpoch), Misfit> {
         let base = header
             .base()
             .filter(|&base| base == self.ends.log || self.begins_within(base, header))
             .ok_or(Misfit::Offset { found: header.base_offset, end: self.ends.log })?;
         let last = self.epochs.latest().unwrap_or_default();
         let batch_epoch = LeaderEpoch::from_wire(header.leader_epoch)
-            .filter(|&found| found >= last && found <= follower.epoch)
-            .ok_or(Misfit::BatchEpoch { found: header.leader_epoch, last, followed: follower.epoch })?;
+            .filter(|&found| found >= last && found <= followed)
+            .ok_or(Misfit::BatchEpoch { found: header.leader_epoch, last, followed })?;
         Ok((base, batch_epoch))
     }
 

@@ -21,6 +21,8 @@ pub(super) struct Leader {
     pub epoch_start: Offset,
     pub in_sync: InSync,
     pub join: Join,
+    /// Whether it takes no records, because its disk stands still and it has asked a follower to take the lead.
+    pub is_resigning: bool,
     /// The producers with a transaction that the coordinator verified in this leader epoch. An entry is removed when
     /// the transaction's commit or abort marker is appended.
     pub verified: BTreeMap<ProducerId, ProducerEpoch>,
@@ -73,6 +75,7 @@ impl Partition {
             epoch_start: self.ends.log,
             in_sync,
             join: Join::Unneeded,
+            is_resigning: false,
             verified: BTreeMap::new(),
             marked: BTreeMap::new(),
             starting: BTreeMap::new(),
@@ -146,14 +149,46 @@ impl Partition {
     ) -> Option<IsrChange> {
         let bar = self.bar();
         let Role::Leader(leader) = &mut self.role else { return None };
+        let quorum = self.quorum.as_ref().map(|quorum| (quorum, self.config.isr_min));
+        // The leader's own copy counts only once it has joined its epoch.
+        if quorum.is_some() && matches!(leader.join, Join::Flushing(_)) {
+            return None;
+        }
         let bar = EntryThreshold { epoch_start: leader.epoch_start, ..bar };
         leader.in_sync.log_start = self.log_start;
-        let isr = leader.in_sync.propose_isr(now, self.partition_epoch, lag_max, bar, standing)?;
+        let isr = leader.in_sync.propose_under(quorum, now, self.partition_epoch, lag_max, bar, standing)?;
         Some(IsrChange {
             partition: self.id,
             leader_epoch: leader.epoch,
             partition_epoch: self.partition_epoch,
             isr,
+        })
+    }
+
+    /// Sets the followers whose disks stand still. Returns those that the next ISR proposal leaves out for that.
+    pub(crate) fn set_stalled(&mut self, is_stalled: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+        let Role::Leader(leader) = &mut self.role else { return Vec::new() };
+        leader.in_sync.stalled = leader.in_sync.holding_up(self.config.isr_min, is_stalled);
+        leader.in_sync.stalled.clone()
+    }
+
+    /// Makes a leader refuse records, or take them again. Returns whether that is a change.
+    pub(crate) fn set_resigning(&mut self, is_resigning: bool) -> bool {
+        let Role::Leader(leader) = &mut self.role else { return false };
+        std::mem::replace(&mut leader.is_resigning, is_resigning) != is_resigning
+    }
+
+    /// Whether the controller waits for this leader to confirm that the ISR has the copies of a quorum (rule R47).
+    pub(crate) fn owes_confirmation(&self) -> bool {
+        let terms = self.quorum.as_ref().zip(self.in_sync());
+        terms.is_some_and(|(quorum, in_sync)| in_sync.owes_confirmation(quorum, self.config.isr_min))
+    }
+
+    /// Whether this replica leads, and every later leader will hear of a log start of at least `start` (rule R44).
+    pub(crate) fn has_spread_start(&self, start: Offset) -> bool {
+        self.in_sync().is_some_and(|in_sync| {
+            let is_too_few = self.quorum.as_ref().is_some_and(|quorum| in_sync.is_too_few(quorum));
+            in_sync.all_start_at(start) && !(is_too_few && self.owes_confirmation())
         })
     }
 
@@ -192,19 +227,24 @@ impl Partition {
         self.on_isr_refused(now, partition_epoch);
     }
 
-    /// Advances the high watermark to the smallest log end among the in-sync replicas (rule R11). The high watermark
-    /// never decreases, and does not move while the ISR is smaller than the configured minimum.
+    /// Advances the high watermark to the smallest log end among the in-sync replicas (rule R11), or among a quorum of
+    /// them (rule R45). The high watermark never decreases, and does not move while the ISR is smaller than the
+    /// configured minimum.
     pub(super) fn advance_high_watermark(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if !leader.in_sync.has_quorum(self.config.isr_min) {
             return;
         }
         let has_joined = |end: &Offset| match leader.join {
-            Join::Unneeded => true,
+            Join::Unneeded if self.quorum.is_none() => true,
             Join::Flushing(_) => false,
-            Join::Durable => *end >= leader.epoch_start,
+            Join::Unneeded | Join::Durable => *end >= leader.epoch_start,
         };
-        if let Some(end) = leader.in_sync.common_end(self.config.durability).filter(has_joined) {
+        let end = match &self.quorum {
+            Some(quorum) => leader.in_sync.quorum_end(quorum, self.config.durability),
+            None => leader.in_sync.common_end(self.config.durability),
+        };
+        if let Some(end) = end.filter(has_joined) {
             self.high_watermark = self.high_watermark.max(end);
         }
     }

@@ -26,6 +26,7 @@ use crate::batch::{BatchHeader, Batches as ProducedBatches};
 use crate::ids::{ConnId, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId};
 use crate::log::checkpoint::LogState;
 use crate::mail::{Assignment, Durability, EpochEnd, PartitionConfig, PartitionError, ReadEnds};
+use crate::quorum::Quorum;
 use crate::stream::Handle;
 use crate::time::Instant;
 use crate::transaction::ledger::Ledger;
@@ -47,7 +48,8 @@ enum Role {
 }
 
 /// One replica of a partition. `log_start <= high_watermark <= log_end` and `flushed_end <= log_end` always
-/// hold. Under `Durability::Fsync` the high watermark of an in-sync replica is also at most `flushed_end`.
+/// hold. Under `Durability::Fsync` the high watermark of an in-sync replica is also at most `flushed_end`, unless the
+/// partition commits by quorum.
 #[derive(Debug)]
 #[cfg_attr(not(internals), doc(hidden))]
 pub struct Partition {
@@ -74,6 +76,8 @@ pub struct Partition {
     pub(crate) compares: bool,
     /// Whether the replica has been in the ISR since its node started, and so has shown that it lost nothing.
     pub(crate) is_proven: bool,
+    /// The terms of the latest assignment, if the partition commits by quorum.
+    pub(crate) quorum: Option<Quorum>,
     /// See [`Damage::derived_end`](crate::log::checkpoint::Damage::derived_end).
     derived_end: Option<Offset>,
     pub(crate) removal: standing::Removal,
@@ -173,6 +177,7 @@ impl Partition {
             joined: None,
             compares: false,
             is_proven: false,
+            quorum: None,
             derived_end: None,
             removal: standing::Removal::default(),
             log_start: Offset::ZERO,
@@ -395,6 +400,9 @@ impl Partition {
         needs_quorum: bool,
     ) -> Result<Admission, PartitionError> {
         let leader = self.leader()?;
+        if leader.is_resigning {
+            return Err(PartitionError::NotLeader);
+        }
         if needs_quorum && !leader.in_sync.has_quorum(self.config.isr_min) {
             return Err(PartitionError::NotEnoughReplicas);
         }
@@ -544,5 +552,7 @@ fn compare_epochs(asked: Option<LeaderEpoch>, known: LeaderEpoch) -> Result<(), 
     }
 }
 
+#[cfg(test)]
+mod quorum_model;
 #[cfg(test)]
 mod tests;

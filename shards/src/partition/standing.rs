@@ -45,7 +45,7 @@ impl Partition {
         self.partition_epoch
     }
 
-    pub(super) fn joined_epoch(&self) -> Option<LeaderEpoch> {
+    pub(crate) fn joined_epoch(&self) -> Option<LeaderEpoch> {
         self.joined.map(|(epoch, _)| epoch).max(self.position().1)
     }
 

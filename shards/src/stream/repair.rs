@@ -1,13 +1,18 @@
 //! The messages with which replicas compare and repair their logs.
 //!
 //! A follower sends them only to a node whose registration says that it knows them. A leader sends them only for a
-//! subscription that came with a [`Standing`]. Each begins with the subscription's handle. An epoch of -1 is none.
+//! subscription that came with a [`Standing`]. Those from 36 on need feature level 7. Each begins with the subscription's
+//! handle, which `Stalled` does not use. An epoch of -1 is none.
 //!
 //! ```text
 //! Standing    32   joined i32, last_epoch i32, log_start u64, log_end u64, high_watermark u64, cleaned u64, flags u8
 //! Terms       33   epoch_start u64, removable u64, removed u64
 //! Want        34   from u64, to u64, cleaned u64, anchor i32
 //! Supply      35   from u64, log_start u64, resumes u64, len u32, batches (len bytes)
+//! Tail        36   from u64, last_epoch i32
+//! Diverges    37   epoch i32, end u64
+//! Stalled     38
+//! Succeed     39
 //! ```
 
 use bytes::{BufMut, Bytes};
@@ -15,6 +20,7 @@ use bytes::{BufMut, Bytes};
 use super::decode::Fields;
 use super::{Encoder, Handle, Message, StreamError};
 use crate::ids::{LeaderEpoch, Offset};
+use crate::mail::EpochEnd;
 
 /// A follower's description of its log. It precedes the subscription, and is sent again when it changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -77,6 +83,17 @@ pub(crate) enum Repair {
     Terms(Terms),
     Want(Want),
     Supply(Supply),
+    /// An elected replica asks for what follows its last record. The answer is a [`Supply`], or `Diverges`.
+    Tail {
+        from: Offset,
+        last_epoch: Option<LeaderEpoch>,
+    },
+    /// The newest epoch of the sender that is no newer than that of a `Tail`, and where it ends.
+    Diverges(EpochEnd),
+    /// The sender's disk stands still. It repeats this for as long as that lasts.
+    Stalled,
+    /// A leader whose disk stands still asks the follower to take the lead.
+    Succeed,
 }
 
 /// A message `M` of replication, or one of repair.
@@ -94,6 +111,10 @@ impl Encoder {
             Repair::Terms(_) => 33,
             Repair::Want(_) => 34,
             Repair::Supply(_) => 35,
+            Repair::Tail { .. } => 36,
+            Repair::Diverges(_) => 37,
+            Repair::Stalled => 38,
+            Repair::Succeed => 39,
         };
         self.put(kind, |out| {
             out.put_u32(handle.0);
@@ -118,6 +139,15 @@ impl Encoder {
                     [s.from, s.log_start, s.resumes].iter().for_each(|o| out.put_u64(o.0));
                     out.put_u32(u32::try_from(s.batches.len()).expect("a read is smaller than a frame"));
                 }
+                Repair::Tail { from, last_epoch } => {
+                    out.put_u64(from.0);
+                    out.put_i32(wire(*last_epoch));
+                }
+                Repair::Diverges(EpochEnd { epoch, end }) => {
+                    out.put_i32(epoch.wire());
+                    out.put_u64(end.0);
+                }
+                Repair::Stalled | Repair::Succeed => {}
             }
         });
         if let Repair::Supply(Supply { batches, .. }) = message
@@ -134,7 +164,7 @@ fn epoch(fields: &mut Fields<'_>) -> Result<Option<LeaderEpoch>, StreamError> {
 
 impl<M: Message> Message for WithRepair<M> {
     fn read(kind: u8, f: &mut Fields<'_>) -> Result<Self, StreamError> {
-        if !(32..=35).contains(&kind) {
+        if !(32..=39).contains(&kind) {
             return M::read(kind, f).map(Self::Plain);
         }
         let handle = f.handle()?;
@@ -174,10 +204,17 @@ impl<M: Message> Message for WithRepair<M> {
                 cleaned: f.offset()?,
                 anchor: epoch(f)?,
             }),
-            _ => {
+            35 => {
                 let (from, log_start, resumes) = (f.offset()?, f.offset()?, f.offset()?);
                 Repair::Supply(Supply { from, log_start, resumes, batches: f.bytes()? })
             }
+            36 => Repair::Tail { from: f.offset()?, last_epoch: epoch(f)? },
+            37 => {
+                let epoch = epoch(f)?.ok_or(StreamError::Impossible("a negative leader epoch"))?;
+                Repair::Diverges(EpochEnd { epoch, end: f.offset()? })
+            }
+            38 => Repair::Stalled,
+            _ => Repair::Succeed,
         };
         Ok(Self::Repair(handle, message))
     }
@@ -206,6 +243,12 @@ mod tests {
         ]
     }
 
+    fn of_level_7() -> Vec<Repair> {
+        let (epoch, end) = (LeaderEpoch(7), Offset(3));
+        let tail = Repair::Tail { from: end, last_epoch: Some(epoch) };
+        vec![tail, Repair::Diverges(EpochEnd { epoch, end }), Repair::Stalled, Repair::Succeed]
+    }
+
     fn frame(messages: Vec<Repair>) -> Bytes {
         let mut encoder = Encoder::default();
         messages.into_iter().for_each(|message| encoder.repair(Handle(9), message));
@@ -214,15 +257,17 @@ mod tests {
 
     #[test]
     fn messages_survive_their_bytes() {
-        let frame = frame(all());
-        let read: Vec<_> = Messages::<WithRepair<FromLeader>>::new(&frame).map(Result::unwrap).collect();
-        assert_eq!(read, all().into_iter().map(|m| WithRepair::Repair(Handle(9), m)).collect::<Vec<_>>());
-        assert_eq!(crc_fast::crc32_iscsi(&frame), 1_933_225_541, "released nodes read these bytes");
+        for all in [all(), of_level_7()] {
+            let frame = frame(all.clone());
+            let read: Vec<_> = Messages::<WithRepair<FromLeader>>::new(&frame).map(Result::unwrap).collect();
+            assert_eq!(read, all.into_iter().map(|m| WithRepair::Repair(Handle(9), m)).collect::<Vec<_>>());
+        }
+        assert_eq!(crc_fast::crc32_iscsi(&frame(all())), 1_933_225_541, "released nodes read these bytes");
     }
 
     #[test]
     fn a_message_that_is_cut_short_is_an_error() {
-        for message in all() {
+        for message in all().into_iter().chain(of_level_7()) {
             let whole = frame(vec![message]);
             for len in 1..whole.len() {
                 let part = whole.slice(..len);

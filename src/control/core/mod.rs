@@ -403,6 +403,14 @@ impl Control {
         self.propose_next();
     }
 
+    /// Notes that the host of `node` has refused a connection to its port. The next [`Input::Heard`] acts on that.
+    #[doc(hidden)]
+    pub fn on_refused(&mut self, now: Instant, node: NodeId) {
+        if self.liveness.on_refused(now, node, &self.image) {
+            tracing::warn!("node {node} refuses connections, so its process seems to have ended");
+        }
+    }
+
     /// Returns the next output. Drain to `None` after every input.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()

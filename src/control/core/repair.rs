@@ -56,6 +56,7 @@ impl Control {
             let mut peer = Peer::new(info.id);
             (peer.repairs, peer.may_lead) =
                 (info.feature_level >= FeatureLevel::REPAIR, info.capabilities.leader);
+            peer.reports_stalls = info.feature_level >= FeatureLevel::QUORUM;
             peer
         });
         let peers: Arc<[Peer]> = peers.collect();
@@ -67,11 +68,15 @@ impl Control {
         }
     }
 
-    /// Sends the terms for those of `assignments` in which this node leads alone.
+    /// Sends the terms for those of `assignments` that commit by quorum, or in which this node leads alone.
     pub(super) fn tell_elected(&mut self, shard: ShardId, view: &Image, assignments: &[Assignment]) {
-        let is_alone =
-            |a: &&Assignment| a.leader == Some(self.node()) && a.isr.len() == 1 && a.replicas.len() > 1;
-        let terms = assignments.iter().filter(is_alone).filter_map(|assignment| {
+        let quorums: BTreeMap<_, _> =
+            assignments.iter().filter_map(|a| Some((a.partition, view.quorum(a.partition)?))).collect();
+        let may_ask = |a: &&Assignment| {
+            let is_alone = a.isr.len() == 1 && a.replicas.len() > 1;
+            a.leader == Some(self.node()) && (is_alone || quorums.contains_key(&a.partition))
+        };
+        let terms = assignments.iter().filter(may_ask).filter_map(|assignment| {
             let state = view.partition(assignment.partition)?;
             let is_short = state.recovering || self.config.register.clean_stop.is_some();
             let wait = self.comparisons.wait / if is_short { SHORT_WAIT_SHARE } else { 1 };
@@ -80,6 +85,9 @@ impl Control {
         let terms: Vec<Elected> = terms.collect();
         if self.repairs() && !terms.is_empty() {
             self.direct(shard, Directive::Elected(terms));
+        }
+        if !quorums.is_empty() {
+            self.direct(shard, Directive::Quorums(quorums.into_iter().collect()));
         }
     }
 

@@ -5,7 +5,7 @@
 use highwater_shards::repair::Handover;
 
 use crate::delta::Delta;
-use crate::election::{Target, settle};
+use crate::election::Target;
 use crate::image::{FeatureLevel, Image, PartitionState};
 use crate::request::{Refusal, Why};
 
@@ -28,7 +28,7 @@ impl Image {
             // A successor from outside the ISR has more than its members, which must catch up with it.
             let isr = if old.isr.contains(&to) { old.isr.clone() } else { vec![to] };
             let led = PartitionState { leader: Some(to), ..new };
-            new = settle(&led, Target { isr, ..Target::of(old) }, &rules).unwrap_or(led);
+            new = self.settle(id, &led, Target { isr, ..Target::of(old) }, &rules).unwrap_or(led);
             new.leader_epoch.0 = old.leader_epoch.0 + 1;
         }
         // Also after a refusal, the new partition epoch tells the leader that its request can no longer be granted.

@@ -5,9 +5,10 @@
 
 use highwater_shards::ids::{PartitionId, TopicId};
 
+use super::quorum::{commit, wanted};
 use crate::command::{AlterIsr, NewIsr};
 use crate::delta::Delta;
-use crate::election::{Target, settle};
+use crate::election::{Target, settle_under};
 use crate::image::{Image, PartitionState};
 use crate::request::{Refusal, Why};
 
@@ -34,15 +35,31 @@ impl Image {
         let (old, rules) = self.known_partition(id)?;
         self.check_isr(alter, id, old, isr_proposal)?;
         // A leader that proposes an ISR has recovered.
-        let spoken = PartitionState { recovering: false, ..old.clone() };
-        let target = Target { isr: in_order(old, isr_proposal), ..Target::of(&spoken) };
-        let new = settle(&spoken, target, &rules).unwrap_or_else(|| {
+        let mut spoken = PartitionState { recovering: false, ..old.clone() };
+        let (isr, quorum) = (in_order(old, isr_proposal), self.quorum(id));
+        // The members have the wanted copies, so no other replica needs to be asked any more (rule R47).
+        let confirmed = quorum
+            .as_ref()
+            .map(|quorum| quorum.wanted)
+            .filter(|wanted| wanted.is_none() || isr.len() >= rules.effective_min(old));
+        if confirmed.is_some() {
+            (spoken.isr, spoken.elr) = (isr.clone(), Vec::new());
+        }
+        let assured = confirmed.unwrap_or(quorum.map(|quorum| quorum.assured));
+        let target = Target { isr, ..Target::of(&spoken) };
+        let new = settle_under(commit(assured), &spoken, target, &rules).unwrap_or_else(|| {
             // The ISR stays the same, but the leader waits for a new partition epoch.
             let mut same = spoken;
             same.partition_epoch.0 += 1;
             same
         });
-        self.put_state(id, new, delta);
+        if confirmed.is_some() {
+            let of_topic = self.quorum_of(self.topic_by_id(topic).expect("its partition was found"));
+            self.assure(id, assured, wanted(of_topic, &new));
+            self.put_counted(id, new, delta);
+        } else {
+            self.put_state(id, new, delta);
+        }
         Ok(())
     }
 

@@ -8,6 +8,7 @@ mod handover;
 mod isr;
 mod nodes;
 mod partitions;
+mod quorum;
 mod quotas;
 mod reassign;
 mod security;
@@ -322,6 +323,9 @@ impl Image {
             return Err(unknown(id));
         };
         delta.removed.extend(partition_ids(&topic, 0));
+        for id in partition_ids(&topic, 0) {
+            self.assured.remove(&id);
+        }
         Ok(DeletedTopic { id, name: topic.name.to_string() })
     }
 
@@ -405,7 +409,7 @@ impl Image {
         let config = topic_config::change(&topic.config, &set.changes, |name| self.inherited_anywhere(name))
             .map_err(invalid)?;
         if config != *topic.config {
-            let before = topic_config::settings(&topic.config, self);
+            let before = (self.settings_of(&topic), self.quorum_of(&topic));
             delta.changed.extend(partition_ids(&topic, 0));
             // With this reference dropped, the topic is changed in place instead of being copied.
             drop(topic);
@@ -421,9 +425,9 @@ impl Image {
             topic_config::change(&self.cluster_config, changes, |name| unset.inherited_anywhere(name))
                 .map_err(invalid)?;
         if config != *self.cluster_config {
-            let before: Vec<(TopicId, Settings)> = self
+            let before: Vec<_> = self
                 .topics_from(TopicId::default())
-                .map(|topic| (topic.id, self.settings_of(topic)))
+                .map(|topic| (topic.id, (self.settings_of(topic), self.quorum_of(topic))))
                 .collect();
             self.cluster_config = Arc::new(config);
             delta.cluster_config = true;

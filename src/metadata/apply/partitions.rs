@@ -9,9 +9,10 @@ use std::sync::Arc;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use imbl::OrdMap;
 
+use super::quorum::{commit, wanted};
 use crate::command::{ElectLeaders, ElectionKind};
 use crate::delta::Delta;
-use crate::election::{Elect, Rules, Target, settle};
+use crate::election::{Elect, Rules, Target, settle_under};
 use crate::image::{Image, NodeInfo, PartitionState, Topic};
 use crate::request::{Refusal, Why};
 use crate::topic_config::{self, Settings};
@@ -19,6 +20,13 @@ use crate::topic_config::{self, Settings};
 /// Returns the election rules for the given nodes and topic settings.
 pub(super) fn rules(nodes: &OrdMap<NodeId, Arc<NodeInfo>>, settings: Settings) -> Rules<'_> {
     Rules { isr_min: settings.isr_min, unclean: settings.unclean, nodes }
+}
+
+fn id_at(topic: TopicId, at: usize) -> PartitionId {
+    PartitionId {
+        topic,
+        index: PartitionIndex(u32::try_from(at).expect("bounded by PARTITIONS_PER_TOPIC_MAX")),
+    }
 }
 
 impl Image {
@@ -45,27 +53,54 @@ impl Image {
         delta: &mut Delta,
         aim: impl Fn(&PartitionState, Settings) -> Option<Target>,
     ) {
-        let topic = self.topic_by_id(id).expect("the caller saw it");
-        let settings = self.settings_of(topic);
+        let topic = self.topic_by_id(id).expect("the caller saw it").clone();
+        let (settings, of_topic) = (self.settings_of(&topic), self.quorum_of(&topic));
         let rules = rules(&self.nodes, settings);
         let mut changed = Vec::new();
         for (at, state) in topic.partitions.iter().enumerate() {
-            let new = aim(state, settings).and_then(|target| settle(state, target, &rules));
+            let new = aim(state, settings).and_then(|target| {
+                settle_under(commit(self.assured(id_at(id, at), of_topic, state)), state, target, &rules)
+            });
             changed.extend(new.map(|new| (at, new)));
         }
-        if !changed.is_empty() {
-            let index =
-                |at: usize| PartitionIndex(u32::try_from(at).expect("bounded by PARTITIONS_PER_TOPIC_MAX"));
-            delta.changed.extend(changed.iter().map(|(at, _)| PartitionId { topic: id, index: index(*at) }));
-            self.put_partitions(id, changed);
+        for (at, new) in &changed {
+            self.recount(id_at(id, *at), of_topic, (&topic.partitions[*at], new));
         }
+        // With this reference dropped, the topic is changed in place instead of being copied.
+        drop(topic);
+        self.put_changed(id, changed, delta);
+    }
+
+    fn put_changed(&mut self, topic: TopicId, changed: Vec<(usize, PartitionState)>, delta: &mut Delta) {
+        if !changed.is_empty() {
+            delta.changed.extend(changed.iter().map(|(at, _)| id_at(topic, *at)));
+            self.put_partitions(topic, changed);
+        }
+    }
+
+    /// Returns the state to which `target` takes an existing partition from `old`, under its rule of commit.
+    pub(super) fn settle(
+        &self,
+        id: PartitionId,
+        old: &PartitionState,
+        target: Target,
+        rules: &Rules<'_>,
+    ) -> Option<PartitionState> {
+        settle_under(commit(self.quorum(id).map(|quorum| quorum.assured)), old, target, rules)
     }
 
     /// Replaces the state of an existing partition.
     pub(super) fn put_state(&mut self, id: PartitionId, state: PartitionState, delta: &mut Delta) {
+        let topic = self.topic_by_id(id.topic).expect("the caller saw it");
+        let (of_topic, old) = (self.quorum_of(topic), topic.partition(id.index).expect("it exists").clone());
+        self.recount(id, of_topic, (&old, &state));
+        self.put_counted(id, state, delta);
+    }
+
+    /// Like [`Self::put_state`], if the caller has updated the assured copies.
+    pub(super) fn put_counted(&mut self, id: PartitionId, state: PartitionState, delta: &mut Delta) {
         let at = usize::try_from(id.index.0).expect("an index of a partition fits");
-        self.put_partitions(id.topic, vec![(at, state)]);
-        delta.changed.insert(id);
+        self.put_changed(id.topic, vec![(at, state)], delta);
     }
 
     pub(super) fn known_partition(&self, id: PartitionId) -> Result<(&PartitionState, Rules<'_>), Refusal> {
@@ -80,26 +115,39 @@ impl Image {
     /// - A new `min.insync.replicas` clears the eligible leader replicas (ELR), which depend on that value (rule R28 in
     ///   `shards/README.md`). The exception is a partition with an empty ISR, whose ELR holds its only safe leaders.
     ///   Nothing is acknowledged while the ISR is empty, so that ELR still has every acknowledged record.
+    /// - A partition that commits by quorum keeps its ELR and its assured copies. Its new partition epoch voids a
+    ///   confirmation that was made for the old settings (rule R48).
     /// - If unclean elections become allowed, leaderless partitions elect a leader immediately.
-    pub(super) fn on_settings_changed(&mut self, topic: TopicId, before: Settings, delta: &mut Delta) {
-        let now = self.settings_of(self.topic_by_id(topic).expect("its settings changed"));
-        if now.isr_min != before.isr_min {
-            let mut cleared = Vec::new();
-            for (at, state) in self.topic_by_id(topic).expect("it is there").partitions.iter().enumerate() {
-                if !state.elr.is_empty() && !state.isr.is_empty() {
-                    let mut state = PartitionState { elr: Vec::new(), ..state.clone() };
+    pub(super) fn on_settings_changed(
+        &mut self,
+        topic: TopicId,
+        before: (Settings, Option<usize>),
+        delta: &mut Delta,
+    ) {
+        let known = self.topic_by_id(topic).expect("its settings changed");
+        let ((before, quorum_before), now, quorum_now) =
+            (before, self.settings_of(known), self.quorum_of(known));
+        if (now.isr_min, now.unclean, quorum_now) != (before.isr_min, before.unclean, quorum_before) {
+            let mut changed = Vec::new();
+            for (at, state) in known.partitions.clone().iter().enumerate() {
+                let id = id_at(topic, at);
+                let (assured, wanted) = (self.assured(id, quorum_before, state), wanted(quorum_now, state));
+                self.assure(id, assured, wanted);
+                let by_quorum = assured.or(wanted).is_some();
+                let clears = !by_quorum
+                    && now.isr_min != before.isr_min
+                    && !state.elr.is_empty()
+                    && !state.isr.is_empty();
+                if by_quorum || clears {
+                    let mut state = state.clone();
+                    state.elr.retain(|_| !clears);
                     state.partition_epoch.0 += 1;
-                    cleared.push((at, state));
+                    changed.push((at, state));
                 }
             }
             // `SetTopicConfig` has already added every partition of
             // the topic to the delta, but `SetClusterConfig` has not.
-            let index =
-                |at: usize| PartitionIndex(u32::try_from(at).expect("bounded by PARTITIONS_PER_TOPIC_MAX"));
-            delta.changed.extend(cleared.iter().map(|(at, _)| PartitionId { topic, index: index(*at) }));
-            if !cleared.is_empty() {
-                self.put_partitions(topic, cleared);
-            }
+            self.put_changed(topic, changed, delta);
         }
         if now.unclean && !before.unclean {
             self.change_topic(topic, delta, |state, _| state.leader.is_none().then(|| Target::of(state)));
@@ -141,7 +189,7 @@ impl Image {
             ElectionKind::Unclean if state.leader.is_some() => return not_needed(),
             ElectionKind::Unclean => Target { elect: Elect::Unclean, ..target },
         };
-        let new = settle(state, target, &rules);
+        let new = self.settle(id, state, target, &rules);
         let elected = new.as_ref().and_then(|new| new.leader);
         match (kind, new) {
             (ElectionKind::Preferred, Some(new)) if elected == new.replicas.first().copied() => {

@@ -1,15 +1,16 @@
 //! Starts, changes and cancels reassignments of replicas (KIP-455). New replicas are added
 //! first; the old ones leave once all new ones are in sync.
 //!
-//! This module runs on the control core, and is pure and deterministic. [`settle`] completes a reassignment when the
-//! new replicas come in sync.
+//! This module runs on the control core, and is pure and deterministic. [`crate::election::settle`] completes a
+//! reassignment when the new replicas come in sync.
 
 use highwater_shards::ids::{NodeId, PartitionId, TopicId};
 
 use super::REPLICAS_PER_NODE_MAX;
+use super::quorum::copies_left;
 use crate::command::NewReplicas;
 use crate::delta::Delta;
-use crate::election::{Target, settle};
+use crate::election::Target;
 use crate::image::{Image, PartitionState};
 use crate::request::{Refusal, Why};
 
@@ -42,7 +43,9 @@ impl Image {
         // Replicas that an earlier reassignment was adding leave immediately.
         // One replica with all acknowledged records has to stay.
         let complete = who_is_complete(old);
-        if !complete.is_empty() && !complete.iter().any(|node| replicas.contains(node)) {
+        let stays = |node: &NodeId| replicas.contains(node);
+        let drops_quorum = self.quorum(id).is_some_and(|quorum| copies_left(quorum.assured, old, stays) == 0);
+        if drops_quorum || (!complete.is_empty() && !complete.iter().any(stays)) {
             let words = format!(
                 "the reassignment would remove every replica of partition {id} that has all acknowledged records: wait \
                  until one that stays is in the ISR"
@@ -51,7 +54,7 @@ impl Image {
         }
         let isr = minus(&old.isr, &minus(&old.replicas, &replicas));
         let aim = Target { replicas, adding, removing, isr, ..Target::of(old) };
-        if let Some(state) = settle(old, aim, &rules) {
+        if let Some(state) = self.settle(id, old, aim, &rules) {
             self.put_state(id, state, delta);
         }
         Ok(())

@@ -10,6 +10,8 @@
 //! - `isr` and `elr` are disjoint subsets of the replicas, without duplicates. The leader is in `isr`.
 //! - A replica that leaves the ISR joins the ELR if fewer than `isr_min` replicas remain in sync. Nothing is
 //!   acknowledged while the ISR is that small, so the replica still has every acknowledged record.
+//! - Where a quorum commits, every replica that leaves the ISR joins the ELR, whose members may lack records. See
+//!   `apply/quorum.rs`.
 //! - The leader epoch grows when the leader changes or is lost, or when a replica is removed.
 //! - The partition epoch grows with every change.
 
@@ -98,11 +100,37 @@ enum Fitness {
 /// Applies a requested change of replicas and ISR to a partition, and derives the new leader and epochs. Returns `None`
 /// if nothing changes.
 pub fn settle(old: &PartitionState, target: Target, rules: &Rules<'_>) -> Option<PartitionState> {
+    settle_under(Commit::Isr, old, target, rules)
+}
+
+/// Which members of the ISR and the ELR are known to have every committed record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Commit {
+    /// All of them.
+    Isr,
+    /// Only some number of them, so none may be forgotten.
+    Quorum,
+}
+
+/// Like [`settle`], under either rule of commit.
+pub(crate) fn settle_under(
+    commit: Commit,
+    old: &PartitionState,
+    target: Target,
+    rules: &Rules<'_>,
+) -> Option<PartitionState> {
     let Target { replicas, adding, removing, isr, lost, last_leader, elect } = target;
     let mut new = PartitionState { replicas, adding, removing, isr, last_leader, ..old.clone() };
     new.isr.retain(|node| new.replicas.contains(node));
-    complete_reassignment(&mut new);
-    find_eligible(old, &mut new, lost, rules);
+    if commit == Commit::Isr || new.removing.is_empty() {
+        complete_reassignment(&mut new);
+    }
+    let forgets = |new: &PartitionState| commit == Commit::Isr && new.isr.len() >= rules.effective_min(new);
+    if forgets(&new) {
+        new.elr.clear();
+    } else {
+        find_eligible(old, &mut new, lost);
+    }
     new.leader = None;
     match choose(old, &new, elect, rules) {
         Some(Choice::Clean(leader)) => {
@@ -121,7 +149,7 @@ pub fn settle(old: &PartitionState, target: Target, rules: &Rules<'_>) -> Option
         }
         None => {}
     }
-    if new.isr.len() >= rules.effective_min(&new) {
+    if forgets(&new) {
         new.elr.clear();
     }
     if new.leader.is_some() {
@@ -177,17 +205,11 @@ fn complete_reassignment(new: &mut PartitionState) {
     }
 }
 
-/// Sets the eligible leader replicas (ELR) of a partition's `new` state.
-///
-/// The ELR is empty if the ISR has at least the minimum size. Otherwise, replicas that leave the ISR join the ELR, and
+/// Sets the eligible leader replicas (ELR) of a partition's `new` state. Replicas that leave the ISR join the ELR, and
 /// stay there until they are in sync again.
 ///
 /// `lost` names a replica to exclude, because it may have lost acknowledged records (rule R26 in `shards/README.md`).
-fn find_eligible(old: &PartitionState, new: &mut PartitionState, lost: Option<NodeId>, rules: &Rules<'_>) {
-    if new.isr.len() >= rules.effective_min(new) {
-        new.elr.clear();
-        return;
-    }
+fn find_eligible(old: &PartitionState, new: &mut PartitionState, lost: Option<NodeId>) {
     let was = |node: &NodeId| old.isr.contains(node) || old.elr.contains(node);
     let is = |node: &&NodeId| was(node) && !new.isr.contains(node) && lost != Some(**node);
     new.elr = new.replicas.iter().filter(is).copied().collect();

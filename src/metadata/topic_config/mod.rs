@@ -274,6 +274,7 @@ pub fn check(name: &str, value: &str) -> Result<(), InvalidSetting> {
 pub fn feature_level(name: &str) -> FeatureLevel {
     match name {
         TIMESTAMP_AHEAD_MS | TIMESTAMP_BEHIND_MS => FeatureLevel::TIMESTAMP_BOUNDS,
+        COMMIT => FeatureLevel::QUORUM,
         CLEANUP_POLICY | COMPRESSION | TOMBSTONE_MS | DURABILITY | BATCH_BYTES | TIMESTAMP_TYPE
         | DIRTY_RATIO | COMPACTION_LAG_MS | ISR_MIN | "preallocate" | RETENTION_BYTES | RETENTION_MS
         | SEGMENT_BYTES | SEGMENT_MS | UNCLEAN => FeatureLevel::FIRST,
@@ -402,6 +403,13 @@ pub fn settings(config: &BTreeMap<String, String>, image: &Image) -> Settings {
     }
 }
 
+/// Returns how many replicas commit a record of a topic with the overrides `config`, or `None` if the whole ISR does.
+pub(crate) fn quorum(config: &BTreeMap<String, String>, image: &Image) -> Option<usize> {
+    let word = config.get(COMMIT).or_else(|| image.cluster_config.get(COMMIT))?;
+    // With one copy, no election could do without the last leader.
+    (word == "quorum").then(|| settings(config, image).isr_min.max(2))
+}
+
 /// Returns the durability that `config` selects, if any. `config` holds the settings of a topic or of the cluster.
 fn durability(config: &BTreeMap<String, String>) -> Option<Durability> {
     let number = |name| config.get(name).and_then(|value| value.parse::<i64>().ok());
@@ -527,10 +535,11 @@ fn values<'a>(
     image: &'a Image,
     defaults: &'a TopicDefaults,
 ) -> impl Iterator<Item = (&'a str, ConfigSource)> {
+    let is_of_node = !CLUSTER_WIDE.contains(&setting.name) && setting.name != COMMIT;
     let layers = [
         (topic.map(|topic| &*topic.config), ConfigSource::Topic),
         (Some(&*image.cluster_config), ConfigSource::Cluster),
-        ((!CLUSTER_WIDE.contains(&setting.name)).then_some(&defaults.settings), ConfigSource::File),
+        (is_of_node.then_some(&defaults.settings), ConfigSource::File),
     ];
     let set =
         layers.into_iter().filter_map(|(layer, source)| Some((layer?.get(setting.name)?.as_str(), source)));

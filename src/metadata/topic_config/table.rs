@@ -1,4 +1,4 @@
-//! The table of topic settings: those of Kafka 4.1, and `highwater.durability`.
+//! The table of topic settings: those of Kafka 4.1, and `highwater.commit` and `highwater.durability`.
 
 use super::{Allowed, BATCH_BYTES_LIMIT, ConfigKind, SEGMENT_BYTES_MIN, Setting};
 
@@ -9,6 +9,7 @@ pub const FLUSH_MESSAGES: &str = "flush.messages";
 pub const FLUSH_MS: &str = "flush.ms";
 /// The setting that lists the replicas which are throttled as followers.
 pub const FOLLOWER_THROTTLED: &str = "follower.replication.throttled.replicas";
+pub const COMMIT: &str = "highwater.commit";
 pub const DURABILITY: &str = "highwater.durability";
 /// The setting that lists the replicas which are throttled as leaders.
 pub const LEADER_THROTTLED: &str = "leader.replication.throttled.replicas";
@@ -112,6 +113,15 @@ pub(super) const SETTINGS: &[Setting] = &[
         allowed: Allowed::Replicas,
         doc: "The replicas to which follower.replication.throttled.rate applies: partition:broker pairs, or * for \
               all.",
+    },
+    Setting {
+        name: COMMIT,
+        broker_name: Some(COMMIT),
+        kind: ConfigKind::String,
+        default: "isr",
+        allowed: Allowed::OneOf(&["isr", "quorum"]),
+        doc: "With 'isr', a record is committed when every in-sync replica has it. With 'quorum', the leader and \
+              enough of them to make min.insync.replicas, and at least two, suffice: a slow follower delays nothing.",
     },
     Setting {
         name: DURABILITY,

@@ -87,7 +87,8 @@ impl Inner {
     ) -> Result<Dialed, DialError> {
         let limit = self.config.connect_timeout;
         let dial = async {
-            let (mut stream, at) = tcp::connect(at, limit).await?;
+            let (mut stream, at) =
+                tcp::connect(at, limit).await.inspect_err(|error| self.note_port(to, error))?;
             self.set_up(&stream, purpose, true)?;
             let credentials = self.credentials();
             let own = Own {

@@ -25,7 +25,7 @@ use crate::stats::{PeerCounters, add};
 use crate::{BODY_MAX, CallError, Class, REFUSAL_MAX};
 
 /// A connection that lasted at least this long is reopened without backoff.
-const GOOD: Duration = Duration::from_secs(1);
+pub(super) const GOOD: Duration = Duration::from_secs(1);
 
 pub(super) struct Link {
     pub pipe: Pipe,

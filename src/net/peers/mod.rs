@@ -20,6 +20,7 @@ mod dial;
 mod handshake;
 mod kafka;
 mod link;
+mod ports;
 #[cfg(feature = "quic")]
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod quic;
@@ -93,6 +94,8 @@ struct Inner {
     inbound: RefCell<Inbound>,
     streams: RefCell<Streams>,
     kafka: RefCell<Option<mpsc::Sender<KafkaStream>>>,
+    /// Takes the nodes whose ports are closed.
+    closed_ports: RefCell<Option<mpsc::Sender<NodeId>>>,
     incoming: mpsc::Sender<Incoming>,
     incoming_bytes: Rc<Cell<usize>>,
     one_offs: Cell<u64>,
@@ -147,6 +150,7 @@ impl Peers {
             inbound: RefCell::default(),
             streams: RefCell::default(),
             kafka: RefCell::default(),
+            closed_ports: RefCell::default(),
             incoming,
             incoming_bytes: Rc::default(),
             one_offs: Cell::new(0),
@@ -332,9 +336,16 @@ impl Inner {
     /// Opens a connection whenever the link has something to send but is not connected.
     async fn keep_linked(self: Rc<Self>, to: NodeId, at: Endpoint, link: Rc<Link>) {
         let mut was_linked = false;
+        let mut early = None;
         loop {
-            link.work().await;
-            match self.connect(&at, Some(to)).await {
+            let connected = match early.take() {
+                Some(connected) => Ok(connected),
+                None => {
+                    link.work().await;
+                    self.connect(&at, Some(to)).await
+                }
+            };
+            match connected {
                 Ok(Connected { channel, peer, address }) => {
                     if std::mem::replace(&mut was_linked, true) {
                         add(&link.counters.reconnects, 1);
@@ -355,6 +366,9 @@ impl Inner {
                             &self.config.backoff,
                             &mut self.random.borrow_mut(),
                         );
+                        if began.elapsed() >= link::GOOD && matches!(ended, Ended::Closed | Ended::Io(_)) {
+                            early = self.look_for_port(to, &at).await;
+                        }
                     }
                 }
                 Err(error) => {

@@ -38,6 +38,8 @@ pub(super) struct Members {
     /// The Raft members that were last passed to [`Peers`].
     known: BTreeMap<NodeId, raft::Member>,
     replies: BTreeMap<Ticket, OnChanged>,
+    /// The last term whose leader's port was found closed.
+    given_up: Option<u64>,
 }
 
 impl Members {
@@ -49,7 +51,15 @@ impl Members {
         tell: mpsc::Sender<TaskResult>,
     ) -> Self {
         let roster = Roster::new(me, voters, patience);
-        Self { roster, raft, patience, tell, known: BTreeMap::new(), replies: BTreeMap::new() }
+        Self {
+            roster,
+            raft,
+            patience,
+            tell,
+            known: BTreeMap::new(),
+            replies: BTreeMap::new(),
+            given_up: None,
+        }
     }
 
     pub(super) fn handle(&mut self, image: &Image, input: Input) -> Vec<Effect> {
@@ -166,6 +176,17 @@ impl Members {
         {
             let (raft, turn) = (self.raft.clone(), u32::try_from(turn).unwrap_or(u32::MAX));
             tokio::task::spawn_local(async move { raft.succeed(gone, turn).await });
+        }
+    }
+
+    /// Like [`Self::on_gone`], for a node whose port is closed. The election need not wait for a timeout then.
+    pub(super) fn on_port_closed(&mut self, gone: NodeId) {
+        let status = self.raft.status();
+        // Every attempt to connect finds the port closed again.
+        if status.leader == Some(gone) && self.given_up.replace(status.term) != Some(status.term) {
+            let raft = self.raft.clone();
+            tokio::task::spawn_local(async move { raft.give_up_on(gone).await });
+            self.on_gone(gone);
         }
     }
 

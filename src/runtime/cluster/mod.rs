@@ -97,6 +97,8 @@ pub(in crate::runtime) struct Cluster {
     streams: Option<mpsc::Receiver<Stream>>,
     /// Receives the Kafka connections that other nodes open.
     kafka: Option<mpsc::Receiver<KafkaStream>>,
+    /// Receives the nodes whose ports are closed.
+    closed_ports: Option<mpsc::Receiver<NodeId>>,
     /// The shard that got the last Kafka connection.
     kafka_shard: ShardId,
     /// The number of pending connection attempts to remote shards, for each local shard.
@@ -195,6 +197,7 @@ pub(in crate::runtime) enum ClusterEvent {
     Kafka(KafkaStream),
     TaskResult(TaskResult),
     Hint(Hint),
+    PortClosed(NodeId),
     Timer,
     Look,
 }
@@ -233,6 +236,8 @@ pub(in crate::runtime) enum TaskResult {
 /// An action that the control loop has to carry out.
 pub(in crate::runtime) enum Effect {
     Input(control::Input),
+    /// Tell the failure detector that the node's port is closed.
+    PortClosed(NodeId),
     /// Persist the node's cluster identity, then call [`Cluster::start_log`].
     Keep {
         cluster: ClusterId,
@@ -269,7 +274,7 @@ impl Cluster {
         let Setup { member, incarnation, may_vote, mut seeds, shards, seed, .. } = setup;
         seeds.sort_unstable_by(|a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
         let (mut handle, mut calls, mut streams, mut gossip) = (None, None, None, None);
-        let mut kafka = None;
+        let (mut kafka, mut closed_ports) = (None, None);
         if let Some(setup) = setup.peers {
             let me = PeerIdentity {
                 node: member.node,
@@ -282,6 +287,7 @@ impl Cluster {
                 setup.start(me, seed).map_err(|e| NodeError::Resources(e.to_string()))?;
             gossip = Some(setup);
             kafka = Some(peers.take_kafka());
+            closed_ports = Some(peers.take_closed_ports());
             streams = Some(peers.take_streams(shards));
             (handle, calls) = (Some(peers), Some(incoming));
         }
@@ -306,6 +312,7 @@ impl Cluster {
             on_query: None,
             streams,
             kafka,
+            closed_ports,
             kafka_shard: ShardId(0),
             dials: (0..shards).map(|_| Slots::default()).collect(),
             registered: Vec::new(),
@@ -330,7 +337,7 @@ impl Cluster {
 
     /// Waits for the next event from peers, the metadata log, timers and tasks. Cancel-safe.
     pub async fn next(&mut self, now: impl Fn() -> Instant) -> Next {
-        let Self { calls, streams, kafka, told, state, .. } = self;
+        let Self { calls, streams, kafka, closed_ports, told, state, .. } = self;
         let call = next_of(calls);
         let stream = async {
             tokio::select! {
@@ -349,6 +356,7 @@ impl Cluster {
                 stream = stream => stream,
                 told = told => ClusterEvent::TaskResult(told),
                 hint = heard_by(&mut running.gossip) => ClusterEvent::Hint(hint),
+                node = next_of(closed_ports) => ClusterEvent::PortClosed(node),
                 _ = running.tick.tick() => ClusterEvent::Look,
             },
             State::Forming { forming, .. } => {
@@ -388,6 +396,7 @@ impl Cluster {
             ClusterEvent::TaskResult(told) => self.on_told(now, told, image),
             ClusterEvent::Timer => self.form(now, forming::Input::Timeout),
             ClusterEvent::Hint(hint) => Ok(self.on_hint(hint, image)),
+            ClusterEvent::PortClosed(node) => Ok(self.on_port_closed(node, image)),
             ClusterEvent::Look => Ok(self.look_and_renew(image)),
         }
     }
@@ -600,6 +609,18 @@ impl Cluster {
             if let State::Running(running) = &self.state {
                 running.members.on_gone(hint.node);
             }
+            effects.extend(self.look(image));
+        }
+        effects
+    }
+
+    /// Replaces a metadata leader whose process has ended, and has the leader fence any such node.
+    fn on_port_closed(&mut self, node: NodeId, image: &Image) -> Vec<Effect> {
+        if let State::Running(running) = &mut self.state {
+            running.members.on_port_closed(node);
+        }
+        let mut effects = vec![Effect::PortClosed(node)];
+        if image.serves(node) {
             effects.extend(self.look(image));
         }
         effects

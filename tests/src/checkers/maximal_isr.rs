@@ -2,6 +2,8 @@
 //!
 //! The high watermark must not exceed any ISR member's log end, or its flushed end with `Durability::Fsync`.
 //!
+//! Where a quorum commits, that holds for as many members of the ISR and the ELR as the metadata assures.
+//!
 //! The ISR here is the one in the cluster metadata. A leader may wait for further replicas too. The checker ignores
 //! them, because waiting can only lower the high watermark.
 
@@ -9,6 +11,7 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::{NodeId, Offset, PartitionId};
 use highwater_shards::mail::{Assignment, Durability};
+use highwater_shards::quorum::Quorum;
 
 use super::{Verdict, broken};
 
@@ -36,7 +39,16 @@ impl MaximalIsr {
 
     /// Checks that every member of the committed ISR has all committed records.
     /// `committed` is the largest high watermark that any leader has had so far. `excused` has a bad disk.
-    pub fn check(&self, truth: &Assignment, committed: Offset, excused: Option<NodeId>) -> Verdict {
+    pub fn check(
+        &self,
+        truth: &Assignment,
+        quorum: Option<&Quorum>,
+        committed: Offset,
+        excused: Option<NodeId>,
+    ) -> Verdict {
+        if let Some(quorum) = quorum {
+            return self.check_copies(truth, quorum, committed, excused);
+        }
         for &member in truth.isr.iter().filter(|&&member| Some(member) != excused) {
             let end = self.ends.get(&(truth.partition, member)).copied().unwrap_or_default();
             if end < committed {
@@ -47,6 +59,27 @@ impl MaximalIsr {
                 );
                 return Err(broken(NAME, what));
             }
+        }
+        Ok(())
+    }
+
+    fn check_copies(
+        &self,
+        truth: &Assignment,
+        quorum: &Quorum,
+        committed: Offset,
+        excused: Option<NodeId>,
+    ) -> Verdict {
+        let end = |node| self.ends.get(&(truth.partition, node)).copied().unwrap_or_default();
+        let holders = || truth.isr.iter().chain(&quorum.elr).copied();
+        let copies = holders().filter(|&node| end(node) >= committed || Some(node) == excused).count();
+        if copies < quorum.assured.min(holders().count()) {
+            let ends: Vec<_> = holders().map(|node| (node.0, end(node).0)).collect();
+            let what = format!(
+                "{}: a high watermark is {committed}, version {} assures {} copies, and the ISR and ELR end at {ends:?}",
+                truth.partition, truth.partition_epoch, quorum.assured
+            );
+            return Err(broken(NAME, what));
         }
         Ok(())
     }

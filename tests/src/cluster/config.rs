@@ -19,6 +19,8 @@ pub const TRANSACTIONS_FROM: u64 = 1 << 33;
 pub const DAMAGE_FROM: u64 = 1 << 34;
 /// Seeds from this value up delete and compact records while nodes are away. Some damage disks too.
 pub const FORGETTING_FROM: u64 = 1 << 35;
+/// Seeds from this value up commit by quorum, each with the workload of one of the ranges above.
+pub const QUORUM_FROM: u64 = 1 << 36;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -35,13 +37,17 @@ pub fn with(seed: u64, features: Features) -> Config {
     let r = &mut r;
     let small = |r: &mut Rng, range: Range<u64>| u32::try_from(r.range(range)).expect("small");
     let (us, ms) = (Duration::from_micros, Duration::from_millis);
-    let forgets = seed >= FORGETTING_FROM;
-    let damages = seed >= DAMAGE_FROM && (!forgets || r.chance(400));
+    let quorum = seed >= QUORUM_FROM;
+    let workloads =
+        [0, 0, 0, 0, 0, 0, GROUPS_FROM, TRANSACTIONS_FROM, DAMAGE_FROM, DAMAGE_FROM, FORGETTING_FROM];
+    let workload = if quorum { *r.pick(&workloads) } else { seed };
+    let forgets = workload >= FORGETTING_FROM;
+    let damages = workload >= DAMAGE_FROM && (!forgets || r.chance(400));
     let nodes = (*r.pick(&[2, 3, 3, 3, 3, 4, 5])).max(if damages { 3 } else { 2 });
     let shards = (0..nodes).map(|_| *r.pick(&[1, 1, 2, 3])).collect();
     // A topic with `Durability::Replicated` may lose records if as many nodes as its minimum ISR lose
     // unflushed records at the same time. So it needs a minimum of 2, and its run has fewer crashes at a time.
-    let replicated = features.replicated && r.chance(300) && seed < DAMAGE_FROM;
+    let replicated = features.replicated && r.chance(300) && workload < DAMAGE_FROM;
     let topic = |r: &mut Rng| {
         let replicas = if r.chance(700) { nodes.min(3) } else { 1 + r.index(nodes.min(3)) };
         let isr_min = if replicas > 1 && r.chance(700) { 2 } else { 1 };
@@ -55,7 +61,8 @@ pub fn with(seed: u64, features: Features) -> Config {
     // About as long as a leadership lease: the control planes derive their timeouts from the session.
     let session = ms(r.range(60..300));
     let mut topics: Vec<Topic> = (0..r.range(1..3)).map(|_| topic(r)).collect();
-    let transactions = if seed >= DAMAGE_FROM { forgets || r.chance(300) } else { seed >= TRANSACTIONS_FROM };
+    let transactions =
+        if workload >= DAMAGE_FROM { forgets || r.chance(300) } else { workload >= TRANSACTIONS_FROM };
     if transactions {
         let (replicas, isr_min) = (nodes.min(3), small(r, 1..3));
         topics.extend([3, 2, 1].map(|partitions| Topic {
@@ -65,7 +72,7 @@ pub fn with(seed: u64, features: Features) -> Config {
             durability: Durability::Fsync,
         }));
     }
-    let groups = (GROUPS_FROM..TRANSACTIONS_FROM).contains(&seed);
+    let groups = (GROUPS_FROM..TRANSACTIONS_FROM).contains(&workload);
     if groups {
         let replicas = nodes.min(3);
         let isr_min = small(&mut Rng::new(seed, "groups", 0), 1..3);
@@ -124,10 +131,31 @@ pub fn with(seed: u64, features: Features) -> Config {
         rot: false,
         damage: None,
         forgets,
+        quorum,
     };
+    let config = if quorum { with_quorum(config, r) } else { config };
     let config = if (groups || transactions) && !r.chance(100) { with_few_records(config) } else { config };
     let config = if damages { with_damage(config, r) } else { config };
     if forgets { with_deletions(config) } else { config }
+}
+
+fn with_quorum(mut config: Config, r: &mut Rng) -> Config {
+    let (nodes, topics) = (config.nodes, config.client_topics());
+    for topic in config.topics[..topics].iter_mut().filter(|topic| topic.durability == Durability::Fsync) {
+        if r.chance(300) {
+            (topic.replicas, topic.isr_min) = (nodes, *r.pick(&[1, 2, 3]));
+        }
+    }
+    // Replicas that lag stay in the ISR for longer than a stalled disk goes unnoticed.
+    if r.chance(300) {
+        config.lag_max += Duration::from_secs(1);
+    }
+    // Leaders change faster than records arrive, so that some commit only what their predecessors left.
+    if config.features.moves && r.chance(300) {
+        config.relieve_every = Some(Duration::from_millis(2)..Duration::from_millis(r.range(10..60)));
+        config.producer_rests = Duration::from_millis(r.range(20..200));
+    }
+    config
 }
 
 fn with_damage(mut config: Config, r: &mut Rng) -> Config {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, Revision, ShardId};
 use highwater_shards::mail::Assignment;
+use highwater_shards::quorum::Quorum;
 use highwater_shards::shard::ReplicaLook;
 use highwater_shards::time::Instant;
 
@@ -43,6 +44,8 @@ pub struct ClusterCheckers {
     truncations: Truncations,
     /// The committed assignment of each partition.
     truth: Truth,
+    /// The committed terms of the partitions that commit by quorum.
+    quorums: BTreeMap<PartitionId, Quorum>,
     /// A cache of replica states that have passed the replication invariant checks, by partition.
     /// A partition's entries are dropped when its assignment changes or its high watermark advances.
     passed: BTreeMap<PartitionId, Vec<Passed>>,
@@ -78,6 +81,14 @@ impl ClusterCheckers {
         if isr.len() >= replicas.len().min(config.isr_min as usize) {
             self.deletions.on_answered(partition, before);
         }
+    }
+
+    /// Records the terms that come with a partition's next assignment.
+    pub fn on_quorum(&mut self, partition: PartitionId, quorum: Option<Quorum>) {
+        match quorum {
+            Some(quorum) => self.quorums.insert(partition, quorum),
+            None => self.quorums.remove(&partition),
+        };
     }
 
     fn latest_epoch(&self, partition: PartitionId) -> LeaderEpoch {
@@ -221,8 +232,11 @@ impl Judge for ClusterCheckers {
         let seen = Seen { node, life, log_end, flushed_end: stored };
         let leads_now = leads == Some(truth.leader_epoch);
         let excused = self.victim.filter(|&victim| victim != node || !leads_now);
+        let quorum = self.quorums.get(&partition);
+        // A member of the ISR that no quorum has counted may lack committed records, and have others in their place.
+        let must_have = if quorum.is_none() || leads_now { committed } else { Offset::ZERO };
         if self.victim != Some(node) {
-            self.truncations.on_seen(truth, committed, &seen)?;
+            self.truncations.on_seen(truth, must_have, &seen)?;
         }
         self.deletions.check(partition, node, log_start, leads_now && self.victim.is_none())?;
         self.maximal_isr.on_ends(truth, node, log_end, flushed_end);
@@ -235,13 +249,14 @@ impl Judge for ClusterCheckers {
                 self.agreement.on_committed(partition, high_watermark, epoch);
             }
         }
-        self.maximal_isr.check(truth, self.watermarks.committed(partition), excused)?;
+        self.maximal_isr.check(truth, quorum, self.watermarks.committed(partition), excused)?;
         let end = self.agreement.end(partition).filter(|end| *end > log_start);
         let last = end.map(|end| Offset(end.0 - 1)).map(|at| (at, epoch_of(at)));
         let has_advanced = leads.is_some() && high_watermark > committed;
         passed.retain(|before| before.node != node && !has_advanced);
         passed.push(Passed { node, life, look: *look, last });
-        last.filter(|_| excused != Some(node))
+        let claims = |at: Offset| quorum.is_none() || leads_now || at < high_watermark;
+        last.filter(|&(at, _)| excused != Some(node) && claims(at))
             .map_or(Ok(()), |(_, epoch)| self.agreement.check(truth, node, epoch))
     }
 
@@ -255,12 +270,15 @@ impl Judge for ClusterCheckers {
                 self.truncations.on_left(*id, gone);
                 self.maximal_isr.on_left(*id, gone);
             }
-            self.maximal_isr.check(now, self.watermarks.committed(*id), self.victim)?;
+            self.maximal_isr.check(now, self.quorums.get(id), self.watermarks.committed(*id), self.victim)?;
             let before = known.map_or(now.isr.len(), |k| k.isr.len());
             self.shrinks += u64::from(now.isr.len() < before);
             self.expansions += u64::from(now.isr.len() > before);
             self.truth.insert(*id, now.clone());
             self.passed.remove(id);
+            if let Some(quorum) = self.quorums.get(id).filter(|_| self.story.is_some()).cloned() {
+                self.tell(|| format!("{id} has {quorum:?}"));
+            }
             self.tell(|| {
                 let Assignment { leader, leader_epoch, partition_epoch, isr, .. } = now;
                 let leader = leader.map_or("nobody".to_owned(), |l| format!("node {l}"));

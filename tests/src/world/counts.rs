@@ -31,6 +31,7 @@ counts! {
     slow_links,
     slow_networks,
     bad_disks,
+    stalled_disks,
     disturbances,
     moves,
     links,

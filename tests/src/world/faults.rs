@@ -40,6 +40,8 @@ pub enum Fault {
     /// receive records from a former leader, over a connection that stays open for other partitions.
     SlowNetwork,
     SlowDisk(usize),
+    /// The node's disks complete nothing for a second or two.
+    StallDisk(usize),
     FullDisk(usize),
     FailWrite(usize, ShardId),
     FailRead(usize, ShardId),
@@ -55,6 +57,8 @@ pub enum Upset {
     Disturb,
     /// An operator moves replicas, or elects a preferred leader.
     Operate,
+    /// An operator changes how many replicas commit a record.
+    Commit,
     /// A topic is created or deleted.
     Topics,
     BumpEpoch,
@@ -81,6 +85,7 @@ pub(super) enum Kind {
     SlowLinks,
     SlowNetwork,
     SlowDisk,
+    StallDisk,
     FullDisk,
     DiskError,
     Damage,
@@ -107,6 +112,8 @@ fn kinds(config: &Config) -> Vec<Kind> {
         (f.slow_links, Kind::SlowLinks),
         (f.slow_links, Kind::SlowNetwork),
         (f.slow_disk, Kind::SlowDisk),
+        (f.slow_disk && config.quorum, Kind::StallDisk),
+        (f.moves && config.quorum, Kind::Metadata(Upset::Commit)),
         (f.full_disk, Kind::FullDisk),
         (f.disk_errors, Kind::DiskError),
         (f.controllers, Kind::Metadata(Upset::Disturb)),
@@ -184,6 +191,7 @@ impl<B: Builder> World<B> {
             Kind::SlowLinks => Fault::SlowLinks(node, rng.flip().then_some(other)),
             Kind::SlowNetwork => Fault::SlowNetwork,
             Kind::SlowDisk => Fault::SlowDisk(node),
+            Kind::StallDisk => Fault::StallDisk(node),
             Kind::FullDisk => Fault::FullDisk(node),
             Kind::DiskError if rng.flip() => Fault::FailWrite(node, shard),
             Kind::DiskError => Fault::FailRead(node, shard),
@@ -229,8 +237,9 @@ impl<B: Builder> World<B> {
                     }
                 }
             }
+            // A node cannot stop cleanly while its disk stands still.
             Fault::Stop(node) => {
-                if self.net.runs(node, self.now) {
+                if self.net.runs(node, self.now) && self.nodes[node].disk_resumes <= self.now {
                     self.stop(node)?;
                 }
             }
@@ -295,6 +304,14 @@ impl<B: Builder> World<B> {
                 self.nodes[node].slow_until = self.now + lasts;
                 self.nodes[node].hosts.iter_mut().for_each(|h| h.disk.faults.slow = factor);
                 self.after(lasts, Event::Undo(fault));
+            }
+            Fault::StallDisk(node) => {
+                if !self.plane.is_stopping(node) {
+                    let lasts = self.dice.fault.between(Duration::from_millis(700), Duration::from_secs(2));
+                    self.counts.stalled_disks += 1;
+                    self.goes_on(Kind::StallDisk, lasts);
+                    self.nodes[node].disk_resumes = self.nodes[node].disk_resumes.max(self.now + lasts);
+                }
             }
             Fault::FullDisk(node) => {
                 self.counts.bad_disks += 1;

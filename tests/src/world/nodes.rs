@@ -50,6 +50,8 @@ pub(super) struct Node<B: Builder> {
     pub fatal_expected: bool,
     /// When the node's latest slow-disk fault ends.
     pub slow_until: Instant,
+    /// The node's disks begin no operation before this time.
+    pub disk_resumes: Instant,
     /// When the node's latest full-disk fault ends.
     pub full_until: Instant,
 }
@@ -77,6 +79,7 @@ impl<B: Builder> Node<B> {
             doom: config.crash_at.filter(|_| node == 0),
             fatal_expected: false,
             slow_until: Instant::ZERO,
+            disk_resumes: Instant::ZERO,
             full_until: Instant::ZERO,
         }
     }
@@ -285,6 +288,7 @@ impl<B: Builder> World<B> {
             Output::Disk(op) => {
                 let submitted = self.host(node, shard).disk.submit(op);
                 let (op, latency) = submitted.map_err(|e| broken("disk contract", e))?;
+                let latency = latency + self.nodes[node].disk_resumes.since(self.now);
                 self.after(latency, Event::Shard(node, shard, life, ForShard::Disk(op)));
             }
             Output::Fatal(FatalReason::JournalDamaged { .. }) if self.config.rot => {

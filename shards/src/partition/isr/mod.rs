@@ -50,16 +50,19 @@
 //! and the proposed ISR (KIP-497). So a joining replica counts as soon as the proposal is made, and a leaving replica
 //! counts until the change is committed.
 
+mod quorum;
+
 use std::time::Duration;
 
 #[doc(hidden)]
 pub use self::{EntryThreshold as Bar, NodeStatus as Standing};
 use crate::ids::{NodeId, Offset, PartitionEpoch, RegistrationEpoch};
 use crate::mail::Durability;
+use crate::quorum::Quorum;
 use crate::time::Instant;
 
 /// The delay between a refused ISR proposal and the next one.
-const REFUSED_WAIT: Duration = Duration::from_millis(200);
+pub(crate) const REFUSED_WAIT: Duration = Duration::from_millis(200);
 
 /// A replica's two log end offsets: one in memory and one on disk. `flushed <= log` always holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -115,6 +118,8 @@ pub struct InSync {
     wait_until: Instant,
     /// The log start offset that a replica must have to enter the ISR, so that it brings no deleted records back.
     pub(super) log_start: Offset,
+    /// The followers that the next proposal leaves out, because their disks stand still.
+    pub(super) stalled: Vec<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -180,7 +185,14 @@ impl InSync {
             }
         };
         let replicas = replicas.iter().map(replica).collect();
-        Self { this, replicas, isr_proposal: None, wait_until: Instant::ZERO, log_start: Offset::ZERO }
+        Self {
+            this,
+            replicas,
+            isr_proposal: None,
+            wait_until: Instant::ZERO,
+            log_start: Offset::ZERO,
+            stalled: Vec::new(),
+        }
     }
 
     /// Applies a committed change of the replicas or of the ISR within the same leader epoch. Replicas
@@ -373,12 +385,26 @@ impl InSync {
         bar: EntryThreshold,
         standing: impl Fn(NodeId) -> Option<NodeStatus>,
     ) -> Option<Vec<(NodeId, RegistrationEpoch)>> {
+        self.propose_under(None, now, partition_epoch, lag_max, bar, standing)
+    }
+
+    /// Like [`Self::propose_isr`]. `quorum` has the partition's terms if it commits by quorum, and its minimum ISR size.
+    pub(super) fn propose_under(
+        &mut self,
+        quorum: Option<(&Quorum, u32)>,
+        now: Instant,
+        partition_epoch: PartitionEpoch,
+        lag_max: Option<Duration>,
+        bar: EntryThreshold,
+        standing: impl Fn(NodeId) -> Option<NodeStatus>,
+    ) -> Option<Vec<(NodeId, RegistrationEpoch)>> {
         if self.isr_proposal.is_some() || now < self.wait_until {
             return None;
         }
         let this = self.this;
         let stays = |r: &Replica| {
-            r.node == this || lag_max.is_none_or(|lag_max| r.is_caught_up(now, bar.log_end, lag_max))
+            let keeps_up = lag_max.is_none_or(|lag_max| r.is_caught_up(now, bar.log_end, lag_max));
+            r.node == this || (keeps_up && !self.stalled.contains(&r.node))
         };
         let enters = |r: &Replica| {
             let reached = r.ends.of(bar.durability);
@@ -389,7 +415,13 @@ impl InSync {
                 && standing(r.node).is_some_and(|node| node.eligible && Some(node.epoch) == r.registration)
         };
         let proposed = |r: &Replica| if r.in_sync { stays(r) } else { enters(r) };
-        if self.replicas.iter().all(|r| proposed(r) == r.in_sync) {
+        let confirms = quorum.is_some_and(|(quorum, isr_min)| self.owes_confirmation(quorum, isr_min));
+        if !confirms && self.replicas.iter().all(|r| proposed(r) == r.in_sync) {
+            return None;
+        }
+        // The others stop being holders, so these must have the wanted copies of all that is committed (rule R47).
+        let committed = bar.high_watermark.max(bar.epoch_start);
+        if quorum.is_some_and(|(quorum, _)| self.end_among(proposed, quorum, bar.durability) < committed) {
             return None;
         }
         let mut isr = Vec::with_capacity(self.replicas.len());

@@ -8,7 +8,6 @@ use crate::ids::Offset;
 use crate::log::Slot;
 use crate::log::journal::Marker;
 use crate::mail::{Answer, PartitionError, ReplyTo};
-use crate::partition::Partition;
 use crate::time::Instant;
 
 #[derive(Clone, Copy, Debug)]
@@ -62,10 +61,10 @@ impl Replicas {
         }
         let partitions = &self.partitions;
         let result = |d: &Deletion| {
-            let Some(in_sync) = partitions.get(d.slot).and_then(Partition::in_sync) else {
+            let Some(partition) = partitions.get(d.slot).filter(|partition| partition.is_leader()) else {
                 return Some(Err(PartitionError::NotLeader));
             };
-            (d.marker.is_none() && in_sync.all_start_at(d.start)).then_some(Ok(d.start))
+            (d.marker.is_none() && partition.has_spread_start(d.start)).then_some(Ok(d.start))
         };
         let mut done = Vec::new();
         self.deletions.retain(|deletion| match result(deletion) {

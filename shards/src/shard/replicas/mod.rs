@@ -445,6 +445,11 @@ impl Replicas {
         self.storage.handle(self.now, event);
     }
 
+    /// Returns when the oldest journal flush in progress began.
+    pub fn flushing_since(&self) -> Option<Instant> {
+        self.flushes.values().min().copied()
+    }
+
     pub fn poll_disk(&mut self) -> Option<DiskOp> {
         let op = self.storage.poll_op(self.now, &self.partitions)?;
         if let DiskOp::Write { op, sync: true, .. } | DiskOp::Sync { op, file: FileName::Journal(_) } = op {

@@ -26,6 +26,7 @@ pub(super) enum Kind {
     Compared,
     Uncompared,
     Repaired,
+    Resigned,
 }
 
 impl Kind {
@@ -39,6 +40,7 @@ impl Kind {
             Self::Compared => "leads passed on to a replica with a better log",
             Self::Uncompared => "leaders whose logs too few replicas have confirmed",
             Self::Repaired => "repaired replicas",
+            Self::Resigned => "leads passed on because the disk stands still",
         }
     }
 }

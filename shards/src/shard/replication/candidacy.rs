@@ -1,5 +1,6 @@
 //! An elected replica that is unproven is a *candidate*: it serves nothing until it has compared its log with the
-//! others (`partition/election.rs`), and passes the lead on if one is better.
+//! others (`partition/election.rs`), and passes the lead on if one is better. Where a quorum commits, a proven replica
+//! may lack committed records too, so it is a candidate as well, and copies them (`tail.rs`).
 //!
 //! The comparison needs no round trip of its own. The other replicas subscribe to their new leader as always, and
 //! describe their logs with that. The candidate keeps the subscriptions waiting until it has decided.
@@ -13,6 +14,7 @@ use crate::ids::{ConnId, Map, NodeId, Offset, PartitionId, RegistrationEpoch};
 use crate::log::Slot;
 use crate::mail::Assignment;
 use crate::partition::election::{self, Patience, Verdict, Voter};
+use crate::quorum::Quorum;
 use crate::repair::{Elected, Handover};
 use crate::shard::replicas::Replicas;
 use crate::stream::{Handle, Refusal, Standing, Subscribe};
@@ -28,6 +30,7 @@ pub(super) const RESIGN_AFTER: Duration = Duration::from_secs(1);
 pub(super) struct Candidacies {
     /// The terms for the assignments that are about to arrive.
     pub elected: Map<PartitionId, Elected>,
+    pub quorums: Map<PartitionId, Quorum>,
     /// The assignments that name this node as leader, of candidates and of leaders that compare.
     leads: Map<Slot, Assignment>,
     pub all: BTreeMap<Slot, Candidate>,
@@ -44,6 +47,18 @@ pub(super) struct Candidate {
     /// The request to pass the lead on. It may be granted as long as the partition epoch lasts, so until then the
     /// candidate does not lead.
     handover: Option<Handover>,
+    pub tail: Tail,
+}
+
+/// A candidate's progress in copying the end of a better log.
+#[derive(Debug, Default)]
+pub(super) struct Tail {
+    /// The time from which the lead is passed on, if the better replica can take it.
+    pub gives_up_at: Option<Instant>,
+    /// The subscription that was asked for records and has not answered.
+    pub asked: Option<(ConnId, Handle)>,
+    /// The time until which an answer is awaited, or until which nothing is asked after a failure.
+    pub waits_until: Instant,
 }
 
 /// A subscription that waits for the candidate's decision.
@@ -66,7 +81,15 @@ impl Answer {
 
 impl Candidate {
     fn new(elr: Vec<NodeId>, overdue_at: Instant) -> Self {
-        Self { elr, answers: Vec::new(), overdue_at, accepts_loss: false, is_best: false, handover: None }
+        Self {
+            elr,
+            answers: Vec::new(),
+            overdue_at,
+            accepts_loss: false,
+            is_best: false,
+            handover: None,
+            tail: Tail::default(),
+        }
     }
 }
 
@@ -92,6 +115,14 @@ impl Replication {
         let partition = &replicas.partitions[slot];
         let (node, leads) = (partition.node(), partition.leads() == Some(assignment.leader_epoch));
         let is_elected = assignment.leader == Some(node);
+        // The first leader has all that is committed, and so has one whose epoch rises under it.
+        let is_first = assignment.leader_epoch.0 == partition.leads().map_or(0, |epoch| epoch.0 + 1);
+        let must_ask = !leads
+            && !is_first
+            && partition
+                .quorum
+                .as_ref()
+                .is_some_and(|quorum| quorum.answers_needed(assignment.isr.len()) > 1);
         // A node that starts leaves every ISR. It returns by catching up, or alone by being elected.
         if assignment.isr.contains(&node)
             && (!is_elected || assignment.isr.len() > 1 || assignment.leader_epoch.0 == 0)
@@ -106,14 +137,14 @@ impl Replication {
             return false;
         }
         let own = replicas.standing(slot);
+        if must_ask && !self.candidacies.all.contains_key(&slot) {
+            self.stand(slot, assignment.partition);
+        }
         // A lead is passed on by a command that all nodes must know.
         let can_compare = replicas.partitions[slot].compares && self.peers.values().all(|peer| peer.repairs);
         let begins = !leads && (own.is_blind || own.is_suspect || (can_compare && !own.is_proven));
         if begins && !self.candidacies.all.contains_key(&slot) {
-            let elected = self.candidacies.elected.remove(&assignment.partition);
-            let (elr, wait) =
-                elected.map_or((Vec::new(), Duration::ZERO), |elected| (elected.elr, elected.wait));
-            self.candidacies.all.insert(slot, Candidate::new(elr, self.now + wait));
+            self.stand(slot, assignment.partition);
         }
         let candidate = self.candidacies.all.get_mut(&slot);
         let stands = candidate.is_some();
@@ -129,6 +160,12 @@ impl Replication {
             self.candidacies.leads.remove(&slot);
         }
         stands
+    }
+
+    fn stand(&mut self, slot: Slot, partition: PartitionId) {
+        let elected = self.candidacies.elected.remove(&partition);
+        let (elr, wait) = elected.map_or((Vec::new(), Duration::ZERO), |elected| (elected.elr, elected.wait));
+        self.candidacies.all.insert(slot, Candidate::new(elr, self.now + wait));
     }
 
     /// Forgets that the replica was elected.
@@ -181,7 +218,7 @@ impl Replication {
         true
     }
 
-    fn may_succeed(&self, node: NodeId) -> bool {
+    pub(super) fn may_succeed(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.may_lead)
             && self.peers.values().all(|peer| peer.repairs)
     }
@@ -218,16 +255,30 @@ impl Replication {
     fn voters(&self, replicas: &Replicas, slot: Slot) -> Vec<Voter> {
         let (assignment, candidate) = (&self.candidacies.leads[&slot], &self.candidacies.all[&slot]);
         let node = replicas.partitions[slot].node();
+        let elr = replicas.partitions[slot].quorum.as_ref().map_or(&candidate.elr, |quorum| &quorum.elr);
         let standing = Some(replicas.standing(slot));
         let own = Voter { node, is_eligible: true, is_running: true, may_lead: true, standing };
         let others = self.candidacies.others(slot).map(|node| Voter {
             node,
-            is_eligible: assignment.isr.contains(&node) || candidate.elr.contains(&node),
+            is_eligible: assignment.isr.contains(&node) || elr.contains(&node),
             is_running: self.nodes.get(&node).is_some_and(|status| status.eligible),
             may_lead: self.may_succeed(node),
             standing: candidate.answers.iter().find(|answer| answer.node == node).map(Answer::position),
         });
         std::iter::once(own).chain(others).collect()
+    }
+
+    fn verdict(&self, replicas: &Replicas, slot: Slot, voters: &[Voter], patience: Patience) -> Verdict {
+        let Some(quorum) = &replicas.partitions[slot].quorum else {
+            return election::decide(voters, patience);
+        };
+        let needed = quorum.answers_needed(self.candidacies.leads[&slot].isr.len());
+        match election::decide_by_quorum(voters, needed, patience) {
+            Verdict::Wait if quorum.allows_loss && patience == Patience::Overdue => {
+                election::decide(voters, patience)
+            }
+            verdict => verdict,
+        }
     }
 
     /// Lets a candidate lead or pass the lead on, if it has heard enough.
@@ -251,7 +302,7 @@ impl Replication {
             self.timers.set(Timer::Candidate(slot), candidate.overdue_at);
         }
         let voters = self.voters(replicas, slot);
-        let verdict = election::decide(&voters, patience);
+        let verdict = self.verdict(replicas, slot, &voters, patience);
         let candidate = self.candidacies.all.get_mut(&slot).expect("it was just found");
         candidate.is_best = verdict == Verdict::Best(voters[0].node);
         match verdict {
@@ -261,11 +312,15 @@ impl Replication {
             Verdict::Best(node) => {
                 let answer =
                     *candidate.answers.iter().find(|answer| answer.node == node).expect("it has answered");
+                let copies = replicas.partitions[slot].quorum.is_some() && patience != Patience::Ended;
+                if copies && self.copy_tail(replicas, slot, answer) {
+                    return;
+                }
                 let Assignment { partition, leader_epoch, partition_epoch, .. } =
                     self.candidacies.leads[&slot];
                 let handover =
                     Handover::new(partition, (leader_epoch, partition_epoch), (node, answer.registration));
-                candidate.handover = Some(handover);
+                self.candidacies.all.get_mut(&slot).expect("it stands").handover = Some(handover);
                 // Otherwise a successor that is suspect too would wait for the operator again.
                 if patience == Patience::Ended {
                     replicas.storage.suspect_tail(slot, false);
@@ -305,10 +360,12 @@ impl Replication {
         if partition.derived_end().is_some() {
             return self.wake_repair(replicas, slot);
         }
+        let is_confirmed =
+            self.verdict(replicas, slot, voters, Patience::Waiting) == Verdict::Best(voters[0].node);
         let candidate = self.candidacies.all.remove(&slot).expect("it stands");
         self.timers.cancel(Timer::Candidate(slot));
         let assignment = self.candidacies.leads[&slot].clone();
-        if voters.len() > 1 && election::decide(voters, Patience::Waiting) != Verdict::Best(voters[0].node) {
+        if voters.len() > 1 && !is_confirmed {
             let name = replicas.named(assignment.partition);
             self.log_event(Kind::Uncompared, format_args!(
                 "{name}: leading although too few replicas have confirmed this log; what it may lack is lost"

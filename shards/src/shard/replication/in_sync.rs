@@ -8,17 +8,23 @@ use super::{Replication, Timer};
 use crate::ids::{NodeId, PartitionEpoch, PartitionId};
 use crate::log::Slot;
 use crate::mail::IsrRefusal;
-use crate::partition::isr::{FollowerLag, NodeStatus};
+use crate::partition::isr::{FollowerLag, NodeStatus, REFUSED_WAIT};
 use crate::shard::replicas::Replicas;
 use crate::time::Instant;
 
-/// Describes an ISR proposal in words for a log message: who enters and who leaves, why, and the new ISR.
-fn describe(isr: &[NodeId], followers: impl Iterator<Item = FollowerLag>, lag_max: Duration) -> String {
+/// Describes an ISR proposal in words for a log message: who enters and who leaves, why, and the new ISR. Returns
+/// `None` if the ISR stays as it is.
+fn describe(
+    isr: &[NodeId],
+    followers: impl Iterator<Item = FollowerLag>,
+    stalled: &[NodeId],
+    lag_max: Duration,
+) -> Option<String> {
     let (mut entering, mut leaving) = (Vec::new(), Vec::new());
     for FollowerLag { node, in_sync, .. } in followers {
         match (in_sync, isr.contains(&node)) {
             (false, true) => entering.push(node),
-            (true, false) => leaving.push(node),
+            (true, false) if !stalled.contains(&node) => leaving.push(node),
             _ => {}
         }
     }
@@ -29,8 +35,9 @@ fn describe(isr: &[NodeId], followers: impl Iterator<Item = FollowerLag>, lag_ma
     };
     let entered = nodes(&entering, "has caught up", "have caught up");
     let left = nodes(&leaving, "has lagged", "have lagged").map(|who| format!("{who} for {lag_max:?}"));
-    let why: Vec<String> = entered.into_iter().chain(left).collect();
-    format!("{}; new ISR: {}", why.join(", "), list(isr))
+    let stalled = nodes(stalled, "has a stalled disk", "have stalled disks");
+    let why: Vec<String> = entered.into_iter().chain(left).chain(stalled).collect();
+    (!why.is_empty()).then(|| format!("{}; new ISR: {}", why.join(", "), list(isr)))
 }
 
 fn list(nodes: &[impl Display]) -> String {
@@ -45,12 +52,12 @@ impl Replication {
 
     fn propose_isr(&mut self, replicas: &mut Replicas, slot: Slot, look_for_lag: bool) {
         let Some(partition) = replicas.partitions.get_mut(slot) else { return };
+        let stalled = partition.set_stalled(|node| self.is_worse(node));
         // A follower that does not know its producers and transactions could not lead.
         let status = |node| {
             let is_blind = self.standings(slot).any(|(of, standing)| of.node == node && standing.is_blind);
-            self.nodes
-                .get(&node)
-                .map(|&status| NodeStatus { eligible: status.eligible && !is_blind, ..status })
+            let is_fit = !is_blind && !self.is_stalled(node);
+            self.nodes.get(&node).map(|&status| NodeStatus { eligible: status.eligible && is_fit, ..status })
         };
         let before = partition.in_sync().map_or(0, |in_sync| in_sync.len());
         let lag_max = look_for_lag.then_some(self.config.lag_max);
@@ -61,9 +68,10 @@ impl Replication {
             let end = partition.log_end();
             if let Some(in_sync) = replicas.partitions.get(slot).and_then(|partition| partition.in_sync()) {
                 let followers = in_sync.followers(self.now, end);
-                let why = describe(&isr, followers, self.config.lag_max);
-                let name = replicas.named(change.partition);
-                self.log_event(Kind::IsrProposed, format_args!("{name}: proposing ISR change: {why}"));
+                if let Some(why) = describe(&isr, followers, &stalled, self.config.lag_max) {
+                    let name = replicas.named(change.partition);
+                    self.log_event(Kind::IsrProposed, format_args!("{name}: proposing ISR change: {why}"));
+                }
             }
             self.isr_proposals.push(change);
         }
@@ -100,6 +108,10 @@ impl Replication {
         let Some(slot) = replicas.storage.slot(id) else { return };
         if let Some(partition) = replicas.partitions.get_mut(slot) {
             partition.on_isr_refused(self.now, partition_epoch);
+            // Commits may wait for the confirmation.
+            if partition.owes_confirmation() {
+                self.timers.set_at_latest(Timer::Lag, self.now + REFUSED_WAIT);
+            }
             replicas.settle(slot);
         }
     }
@@ -141,7 +153,7 @@ mod tests {
         let describe = |isr: &[u32], followers: &[(u32, bool)]| {
             let isr: Vec<NodeId> = isr.iter().copied().map(NodeId).collect();
             let followers = followers.iter().map(|&(node, in_sync)| follower(node, in_sync));
-            super::describe(&isr, followers, Duration::from_secs(10))
+            super::describe(&isr, followers, &[], Duration::from_secs(10)).unwrap()
         };
         assert_eq!(describe(&[4, 1, 3], &[(4, false), (3, true)]), "node 4 has caught up; new ISR: 4,1,3");
         assert_eq!(describe(&[1], &[(4, true), (3, true)]), "nodes 4,3 have lagged for 10s; new ISR: 1");

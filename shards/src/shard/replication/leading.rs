@@ -220,8 +220,19 @@ impl Replication {
                 self.supply(replicas, slot, (conn, handle), want, true)
             }
             (Repair::Want(_), None) => {}
-            (Repair::Supply(supply), _) => self.on_supply(replicas, (conn, handle), supply),
-            (Repair::Terms(_), _) => return Err(StreamError::Impossible("a leader's terms from a follower")),
+            (Repair::Supply(supply), _) => match self.copier_of((conn, handle)) {
+                Some((slot, from)) => self.on_tail(replicas, slot, from, &supply),
+                None => self.on_supply(replicas, (conn, handle), supply),
+            },
+            (Repair::Diverges(known), _) => {
+                if let Some((slot, _)) = self.copier_of((conn, handle)) {
+                    self.on_tail_diverges(replicas, slot, known);
+                }
+            }
+            (Repair::Stalled, _) => self.on_stalled(conn),
+            (Repair::Terms(_) | Repair::Tail { .. } | Repair::Succeed, _) => {
+                return Err(StreamError::Impossible("a leader's message from a follower"));
+            }
         }
         Ok(())
     }
@@ -385,6 +396,7 @@ impl Replication {
         let partition = &mut replicas.partitions[sub.slot];
         partition.on_follower_progress(self.now, node, registration, ends, ack.log_start);
         let is_in_sync = partition.in_sync().is_some_and(|in_sync| in_sync.counts(node));
+        let owes_confirmation = partition.owes_confirmation();
         let waits_for_flushes = partition.durability() == Durability::Fsync;
         let safe = if waits_for_flushes { ack.flushed_end } else { ack.log_end };
         replicas.tracer.on_acked(self.now, sub.slot, node, safe);
@@ -402,7 +414,7 @@ impl Replication {
             out.arrived(ack.handle);
             self.active.insert(conn);
         }
-        if !is_in_sync {
+        if !is_in_sync || owes_confirmation {
             self.reconsider(replicas, sub.slot);
         }
         replicas.settle(sub.slot);

@@ -17,6 +17,8 @@ mod in_sync;
 mod leading;
 mod repair;
 mod roles;
+mod stalls;
+mod tail;
 mod terms;
 mod urgency;
 
@@ -44,6 +46,7 @@ use candidacy::Candidacies;
 use following::{Following, Inbox};
 use leading::{Outflow, Subscriber};
 use repair::Repairs;
+use stalls::Stalls;
 
 /// Followers outside the ISR are sent records only while less than `1 / CATCH_UP_SHARE` of the connection's
 /// flow-control window is in use. Records sent to in-sync followers also count as use.
@@ -78,6 +81,12 @@ enum Timer {
     Repair(Slot),
     /// Gives up waiting for the batches that a repair asked for.
     Want,
+    /// Tries again to note that a replica has joined its leader epoch, for which the disk had no room.
+    Join(Slot),
+    /// Checks whether the disk stands still.
+    Disk,
+    /// Checks the ISRs for followers whose disks stand still.
+    StalledPeers,
 }
 
 /// This shard's replication streams, and the known status of the peer nodes.
@@ -93,6 +102,7 @@ pub(super) struct Replication {
     /// Requests to pass a lead on that have not been sent to the control core yet.
     handovers: Vec<Handover>,
     repairs: Repairs,
+    stalls: Stalls,
     /// Replicas that go on once the journal is flushed to a position, because it holds a note or a mark of theirs.
     after_flush: BTreeSet<(Marker, Slot)>,
     streams: Map<ConnId, Stream>,
@@ -156,6 +166,7 @@ impl Replication {
             candidacies: Candidacies::default(),
             handovers: Vec::new(),
             repairs: Repairs::default(),
+            stalls: Stalls::default(),
             after_flush: BTreeSet::new(),
             streams: Map::default(),
             following: Following::default(),
@@ -234,6 +245,9 @@ impl Replication {
                 Timer::Resign(slot) => self.resign_if_damaged(replicas, slot),
                 Timer::Repair(slot) => self.step_repair(replicas, slot),
                 Timer::Want => self.on_want_overdue(replicas),
+                Timer::Join(slot) => self.join_again(replicas, slot),
+                Timer::Disk => self.check_disk(replicas),
+                Timer::StalledPeers => self.check_stalled_peers(replicas),
             }
         }
     }
@@ -434,6 +448,7 @@ impl Replication {
 
     /// Sends the collected messages and ISR proposals.
     pub fn work(&mut self, replicas: &mut Replicas) {
+        self.watch_disk(replicas);
         let is_quiet = replicas.changed.is_empty()
             && replicas.progressed.is_empty()
             && self.active.is_empty()

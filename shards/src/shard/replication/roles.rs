@@ -30,6 +30,7 @@ impl Replication {
             self.assign(replicas, slot, assignment);
         }
         self.candidacies.elected.clear();
+        self.candidacies.quorums.clear();
     }
 
     fn assign(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
@@ -39,6 +40,7 @@ impl Replication {
             return;
         }
         partition.compares = self.all_repair(&assignment.replicas);
+        partition.quorum = self.candidacies.quorums.remove(&assignment.partition);
         if self.stands(replicas, slot, assignment) {
             self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
             self.decide(replicas, slot);
@@ -83,6 +85,8 @@ impl Replication {
         replicas.settle(slot);
         if replicas.partitions[slot].in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
             self.arm_lag();
+            self.reconsider(replicas, slot);
+        } else if replicas.partitions[slot].owes_confirmation() {
             self.reconsider(replicas, slot);
         }
     }

@@ -1,13 +1,18 @@
 //! A leader's terms: where its epoch begins, and how far all replicas may remove tombstones and markers.
 
-use super::Replication;
+use std::time::Duration;
+
 use super::leading::Subscriber;
+use super::{Replication, Timer};
 use crate::ids::{NodeId, Offset};
 use crate::log::Slot;
 use crate::log::journal::Marker;
 use crate::mail::Durability;
 use crate::shard::replicas::Replicas;
 use crate::stream::{Repair, Terms};
+
+/// The delay before a replica tries again to note its joined epoch on a full disk.
+pub(super) const JOIN_AGAIN: Duration = Duration::from_millis(200);
 
 impl Replication {
     /// Whether there are several `replicas`, and all take part in comparisons and repairs.
@@ -19,14 +24,24 @@ impl Replication {
     /// Records on disk that a new leader has joined its epoch (rule R36).
     pub(super) fn join_as_leader(&mut self, replicas: &mut Replicas, slot: Slot) {
         let partition = &mut replicas.partitions[slot];
-        if partition.compares
-            && partition.durability() == Durability::Fsync
-            && partition.log_end() > Offset::ZERO
-            && let Some(marker) =
-                partition.leads().and_then(|epoch| replicas.storage.mark_joined(self.now, slot, epoch))
-        {
+        let is_needed = partition.compares && partition.log_end() > Offset::ZERO;
+        let Some(epoch) = partition.leads().filter(|_| is_needed) else { return };
+        if partition.durability() == Durability::Replicated {
+            return partition.join(epoch);
+        }
+        if let Some(marker) = replicas.storage.mark_joined(self.now, slot, epoch) {
             partition.join_as_leader(marker.0);
             self.after_flush.insert((marker, slot));
+        } else if partition.quorum.is_some() {
+            partition.join_as_leader(u64::MAX);
+            self.timers.set(Timer::Join(slot), self.now + JOIN_AGAIN);
+        }
+    }
+
+    pub(super) fn join_again(&mut self, replicas: &mut Replicas, slot: Slot) {
+        match replicas.partitions.get(slot) {
+            Some(partition) if partition.is_leader() => self.join_as_leader(replicas, slot),
+            _ => self.owe_ack(slot),
         }
     }
 

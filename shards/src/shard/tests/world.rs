@@ -9,6 +9,7 @@ use super::cluster::*;
 use super::*;
 use crate::batch::{HEADER_BYTES, Records, parse_header};
 use crate::mail::LogConfig;
+use crate::quorum::Quorum;
 use crate::repair::{Directive, Elected, Peer, RepairStats};
 use crate::transaction::ledger::CommittedFilter;
 
@@ -33,7 +34,11 @@ pub(super) enum Kept {
 pub(super) struct World {
     cluster: Cluster,
     pub state: Assignment,
-    elr: Vec<NodeId>,
+    pub elr: Vec<NodeId>,
+    /// Whether two replicas commit a record, from the next assignment on.
+    pub by_quorum: bool,
+    /// Nodes that get no assignments, and whose ISR proposals are lost.
+    pub deaf: BTreeSet<NodeId>,
     /// The files of the nodes that are down.
     disks: BTreeMap<NodeId, Files>,
     /// Nodes that put off their compaction, from the next assignment on.
@@ -103,8 +108,9 @@ impl World {
             config: PartitionConfig { isr_min: 2, log, ..PartitionConfig::default() },
         };
         let disks = ALL.map(|node| (node, Files::new())).into();
-        let (elr, uncompacted, written) = Default::default();
-        let mut world = Self { cluster, state, elr, disks, uncompacted, written, timeouts: 0 };
+        let (elr, by_quorum, deaf, uncompacted, written) = Default::default();
+        let mut world =
+            Self { cluster, state, elr, by_quorum, deaf, disks, uncompacted, written, timeouts: 0 };
         ALL.into_iter().for_each(|node| world.boot(node));
         world.publish();
         world.write_numbered(0..records);
@@ -148,11 +154,18 @@ impl World {
     pub fn publish(&mut self) {
         self.state.partition_epoch.0 += 1;
         for (node, _) in self.rigs.keys().copied().collect::<Vec<_>>() {
+            if self.deaf.contains(&node) {
+                continue;
+            }
             let mut state = self.state.clone();
             if self.uncompacted.contains(&node) {
                 state.config.log.compaction_lag_ms = 1 << 40;
             }
-            if state.isr == [node] && state.replicas.len() > 1 {
+            if self.by_quorum {
+                let quorum = Quorum::new(Some(2), 2, self.elr.clone());
+                self.direct(node, Directive::Quorums(vec![(partition(0), quorum)]));
+            }
+            if self.by_quorum || (state.isr == [node] && state.replicas.len() > 1) {
                 self.direct(
                     node,
                     Directive::Elected(vec![Elected::new(partition(0), self.elr.clone(), WAIT)]),
@@ -169,7 +182,7 @@ impl World {
     }
 
     fn set_isr(&mut self, isr: Vec<NodeId>) {
-        let is_small = isr.len() < self.state.replicas.len().min(2);
+        let is_small = self.by_quorum || isr.len() < self.state.replicas.len().min(2);
         let was = |node: &NodeId| self.state.isr.contains(node) || self.elr.contains(node);
         self.elr = ALL.into_iter().filter(|node| is_small && was(node) && !isr.contains(node)).collect();
         self.state.isr = isr;
@@ -226,7 +239,10 @@ impl World {
     fn boot(&mut self, node: NodeId) {
         let files = self.disks.remove(&node).expect("the node is down");
         self.restart(node, files);
-        let peers = ALL.map(|node| Peer { repairs: self.repairing.contains(&node), ..Peer::new(node) });
+        let peers = ALL.map(|node| {
+            let repairs = self.repairing.contains(&node);
+            Peer { repairs, reports_stalls: repairs, ..Peer::new(node) }
+        });
         self.direct(node, Directive::Peers(peers.into()));
     }
 
@@ -251,6 +267,8 @@ impl World {
         for _ in 0..100 {
             self.run();
             let epoch = self.state.partition_epoch;
+            let deaf = &self.deaf;
+            self.cluster.isr_proposals.retain(|(node, _)| !deaf.contains(node));
             let handover = self.handovers.drain(..).find(|handover| handover.partition_epoch == epoch);
             let change = self.isr_proposals.drain(..).find(|(_, change)| change.partition_epoch == epoch);
             if let Some(handover) = handover {
@@ -258,6 +276,9 @@ impl World {
                 self.lead(handover.to.0);
             } else if let Some((_, change)) = change {
                 self.set_isr(change.isr.iter().map(|&(node, _)| node).collect());
+                if self.state.isr.len() >= 2 {
+                    self.elr.clear();
+                }
                 self.publish();
             } else {
                 return;

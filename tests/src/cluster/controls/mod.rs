@@ -221,6 +221,7 @@ impl Planes {
                 let id = topic.partition_id(highwater_shards::ids::PartitionIndex(index));
                 if let Some(a) = assignment(image, id, cx.config) {
                     self.truth.insert(id, a);
+                    cx.judge.on_quorum(id, image.quorum(id));
                 }
             }
         }
@@ -374,8 +375,10 @@ impl Plane<SimWire> for Planes {
             placement: Placement::default(),
             // Few coordinators last for the usual 3 s while there are faults.
             first_rebalance_delay: Duration::from_millis(*cx.rng.pick(&[0, 100, 3000])),
-            feature_level: if cx.config.groups || cx.config.transactions || cx.config.repairs() {
+            feature_level: if cx.config.quorum {
                 FeatureLevel::HIGHEST
+            } else if cx.config.groups || cx.config.transactions || cx.config.repairs() {
+                FeatureLevel::REPAIR
             } else {
                 FeatureLevel::FIRST
             },
@@ -512,6 +515,10 @@ impl Plane<SimWire> for Planes {
         match upset {
             Upset::Operate => {
                 self.operate(cx);
+                Ok(())
+            }
+            Upset::Commit => {
+                self.change_commit(cx);
                 Ok(())
             }
             _ => self.disturb(cx),

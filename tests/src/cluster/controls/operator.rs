@@ -1,7 +1,8 @@
 //! What an operator of the simulated cluster does: creates the topics, moves replicas and elects leaders.
 
 use highwater::metadata::command::{
-    Command, CreateTopic, ElectLeaders, ElectionKind, Entry, NewReplicas, ReassignTopic,
+    Command, ConfigChange, ConfigOp, CreateTopic, ElectLeaders, ElectionKind, Entry, NewReplicas,
+    ReassignTopic, SetTopicConfig,
 };
 use highwater::metadata::image::FeatureLevel;
 use highwater::metadata::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
@@ -12,6 +13,12 @@ use super::{Event, Planes};
 use crate::cluster::node_id;
 use crate::cluster::plane::Cx;
 
+const COMMIT: &str = "highwater.commit";
+
+fn set(key: &str, value: &str) -> ConfigChange {
+    ConfigChange { key: key.to_owned(), op: ConfigOp::Set(value.to_owned()) }
+}
+
 impl Planes {
     /// Creates the topics, once all nodes are registered.
     pub(super) fn on_create(&mut self, cx: &mut Cx<'_>) {
@@ -21,7 +28,14 @@ impl Planes {
             return;
         }
         let has_offsets = cx.config.groups || cx.config.transactions;
-        if has_offsets {
+        if cx.config.quorum {
+            let by_quorum = Command::SetClusterConfig(vec![set(COMMIT, "quorum")]);
+            self.append(
+                Entry { commands: vec![Command::SetFeatureLevel(FeatureLevel::QUORUM), by_quorum] },
+                None,
+                cx,
+            );
+        } else if has_offsets {
             let level = if cx.config.groups { FeatureLevel::GROUPS } else { FeatureLevel::TRANSACTIONS };
             let commands = vec![Command::SetFeatureLevel(level)];
             self.append(Entry { commands }, None, cx);
@@ -90,6 +104,30 @@ impl Planes {
             }
         };
         self.append(Entry { commands }, None, cx);
+    }
+
+    /// Changes the rule of commit of the cluster or of a topic, or the minimum ISR size of a topic.
+    pub(super) fn change_commit(&mut self, cx: &mut Cx<'_>) {
+        if self.truth.is_empty() {
+            return;
+        }
+        let at = cx.rng.index(cx.config.topics.len());
+        let rule = set(COMMIT, cx.rng.pick::<&str>(&["isr", "quorum", "quorum"]));
+        // Other runs rely on the minimum that their topics were created with.
+        let may_resize = cx.config.topics[at].durability == Durability::Fsync && !cx.config.repairs();
+        let of_topic = |change| {
+            Command::SetTopicConfig(vec![SetTopicConfig {
+                topic: TopicId(at as u128 + 1),
+                changes: vec![change],
+            }])
+        };
+        let command = match cx.rng.below(4) {
+            0 => Command::SetClusterConfig(vec![rule]),
+            1 | 2 if may_resize => of_topic(set("min.insync.replicas", &cx.rng.range(1..4).to_string())),
+            _ => of_topic(rule),
+        };
+        cx.judge.tell(|| format!("an operator commits {command:?}"));
+        self.append(Entry { commands: vec![command] }, None, cx);
     }
 
     /// Elects the leader that `next` names for each partition. A node becomes leader only if it is in sync.

@@ -1,7 +1,8 @@
 //! What a follower tells its leader about its log, and what it does with the leader's terms.
 
-use super::super::Replication;
 use super::super::bursts::Kind;
+use super::super::terms::JOIN_AGAIN;
+use super::super::{Replication, Timer};
 use super::Link;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
@@ -44,6 +45,14 @@ impl Replication {
         match (message, self.asked(conn, handle)) {
             (Repair::Standing(_), _) => {
                 return Err(StreamError::Impossible("a follower's standing from a leader"));
+            }
+            (Repair::Diverges(_), _) => {
+                return Err(StreamError::Impossible("an answer to a candidate from a leader"));
+            }
+            (Repair::Stalled, _) => self.on_stalled(conn),
+            (Repair::Succeed, Some(slot)) => self.succeed(replicas, slot, conn),
+            (Repair::Tail { from, last_epoch }, Some(slot)) => {
+                self.supply_tail(replicas, slot, (conn, handle), (from, last_epoch));
             }
             (Repair::Supply(supply), _) => self.on_supply(replicas, (conn, handle), supply),
             (Repair::Want(want), Some(slot)) => {
@@ -112,20 +121,43 @@ impl Replication {
                 flushed_end = log_start;
             }
         }
+        let (epoch, has_quorum) = (partition.follower()?.epoch, partition.quorum.is_some());
+        // Without `fsync` nothing waits for the disk, but an election by quorum needs the joined epoch all the same.
+        if partition.durability() == Durability::Replicated
+            && followed.epoch_start.is_some_and(|start| start <= ends.log)
+        {
+            partition.join(epoch);
+        }
+        // A log that was emptied has no record to show for the epoch, and has forgotten an earlier mark.
+        let is_bare = has_quorum
+            && flushed_end == ends.log
+            && followed.epoch_start.is_some_and(|start| start <= flushed_end)
+            && partition.position().1.is_none();
+        if is_bare && partition.joined_epoch() < Some(epoch) {
+            followed.join = None;
+        }
         // Behind the start of the epoch, a record shows that the log has joined it (rule R36).
-        if followed.epoch_start == Some(flushed_end)
+        if (followed.epoch_start == Some(flushed_end) || is_bare)
             && flushed_end > Offset::ZERO
             && partition.durability() == Durability::Fsync
         {
-            let epoch = partition.follower()?.epoch;
-            let marker = *followed.join.get_or_insert_with(|| {
+            if followed.join.is_none() {
                 partition.join(epoch);
-                // A full disk must not hold up the partition.
-                replicas.storage.mark_joined(self.now, slot, epoch).unwrap_or(Marker(0))
-            });
-            if !replicas.storage.is_flushed(marker) {
-                self.after_flush.insert((marker, slot));
-                flushed_end = Offset(flushed_end.0 - 1);
+                // A full disk must not hold up a partition whose whole ISR has every committed record.
+                followed.join = replicas
+                    .storage
+                    .mark_joined(self.now, slot, epoch)
+                    .or((!has_quorum).then_some(Marker(0)));
+            }
+            match followed.join {
+                Some(marker) if replicas.storage.is_flushed(marker) => {}
+                join => {
+                    self.after_flush.extend(join.map(|marker| (marker, slot)));
+                    if join.is_none() {
+                        self.timers.set(Timer::Join(slot), self.now + JOIN_AGAIN);
+                    }
+                    flushed_end = Offset(followed.epoch_start?.0.saturating_sub(1));
+                }
             }
         }
         Some(Ack { handle, log_start, log_end: ends.log, flushed_end })

@@ -6,10 +6,11 @@ use std::time::Duration;
 use super::super::bursts::Kind;
 use super::super::{CATCH_UP_SHARE, Replication, Side, Timer};
 use super::{Followed, Inbox, Link, Records};
-use crate::batch::{self, BatchError};
+use crate::batch::{self, BatchError, BatchHeader};
 use crate::ids::{ConnId, LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::mail::{Durability, ReadEnds};
+use crate::partition::Partition;
 use crate::partition::follower::{Misfit, Truncation};
 use crate::shard::io::Out;
 use crate::shard::replicas::{Replicas, urgency};
@@ -27,7 +28,7 @@ struct Stalled;
 
 /// The reason why a batch from a leader is refused.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-enum Unfit {
+pub(in super::super) enum Unfit {
     #[error(transparent)]
     Batch(#[from] BatchError),
     #[error(transparent)]
@@ -378,7 +379,7 @@ impl Replication {
         let Some(slot) = self.subscribed(replicas, conn, handle, epoch) else { return Ok(()) };
         let mut at = 0;
         while at < batches.len() {
-            match self.take_batch(replicas, slot, epoch, &batches[at..]) {
+            match self.append_batch(replicas, slot, &batches[at..], |own, header| own.fits(epoch, header)) {
                 Ok(Some(len)) => at += len,
                 Ok(None) => {
                     if let Some(inbox) = self.inbox(conn) {
@@ -422,12 +423,13 @@ impl Replication {
     }
 
     /// Appends the first batch of `bytes` and returns its length, or `None` if the log can take no more for the moment.
-    fn take_batch(
+    /// `fits` returns the batch's base offset and leader epoch if it continues the log.
+    pub(in super::super) fn append_batch(
         &mut self,
         replicas: &mut Replicas,
         slot: Slot,
-        epoch: LeaderEpoch,
         bytes: &[u8],
+        fits: impl FnOnce(&Partition, &BatchHeader) -> Result<(Offset, LeaderEpoch), Misfit>,
     ) -> Result<Option<usize>, Unfit> {
         let header = batch::parse_header(bytes)?;
         let len = header.len as usize;
@@ -440,7 +442,7 @@ impl Replication {
             return Err(BatchError::TooLarge { len: header.len, limit }.into());
         }
         let partition = &replicas.partitions[slot];
-        let (base, batch_epoch) = partition.fits(epoch, &header)?;
+        let (base, batch_epoch) = fits(partition, &header)?;
         if base < partition.log_end() && !self.cut(replicas, slot, base) {
             return Ok(None);
         }

@@ -88,6 +88,7 @@ impl Replication {
                 self.candidacies.elected =
                     all.into_iter().map(|elected| (elected.partition, elected)).collect();
             }
+            Directive::Quorums(all) => self.candidacies.quorums = all.into_iter().collect(),
             Directive::Verify => {
                 replicas.storage.verify();
                 for slot in self.repairs.all.keys().copied().collect::<Vec<_>>() {

@@ -1,0 +1,63 @@
+//! How far a leader commits when a quorum of the ISR is enough (rules R45 to R47). This module is pure.
+
+use super::{InSync, Replica};
+use crate::ids::{NodeId, Offset};
+use crate::mail::Durability;
+use crate::quorum::Quorum;
+
+impl InSync {
+    /// Returns the end that the wanted number of `members` have reached, the leader among them.
+    pub(super) fn end_among(
+        &self,
+        members: impl Fn(&Replica) -> bool,
+        quorum: &Quorum,
+        durability: Durability,
+    ) -> Offset {
+        let ends = || self.replicas.iter().filter(|r| members(r)).map(|r| r.ends.of(durability));
+        let copies = ends().count().min(quorum.wanted.unwrap_or(usize::MAX));
+        // A partition has few replicas, so counting is faster than sorting them.
+        let reached = ends().filter(|&end| ends().filter(|&other| other >= end).count() >= copies).max();
+        reached.min(self.ends(self.this).map(|own| own.of(durability))).unwrap_or_default()
+    }
+
+    /// Returns the end that has its copies both in the committed ISR and in a proposed one (rule R46).
+    pub(in super::super) fn quorum_end(&self, quorum: &Quorum, durability: Durability) -> Option<Offset> {
+        if self.is_too_few(quorum) {
+            return None;
+        }
+        let end = self.end_among(|r| r.in_sync, quorum, durability);
+        Some(match self.isr_proposal {
+            Some(_) => end.min(self.end_among(|r| r.proposed, quorum, durability)),
+            None => end,
+        })
+    }
+
+    /// Whether an election could overlook the whole ISR, because it counts on more copies than the ISR has members.
+    pub(in super::super) fn is_too_few(&self, quorum: &Quorum) -> bool {
+        !quorum.elr.is_empty() && self.len() < quorum.assured
+    }
+
+    /// Whether the controller waits for a proposal, even of the same ISR, to empty the ELR or to count on more copies.
+    pub(in super::super) fn owes_confirmation(&self, quorum: &Quorum, isr_min: u32) -> bool {
+        !quorum.is_confirmed() && (quorum.wanted.is_none() || self.has_quorum(isr_min))
+    }
+
+    /// Returns those members of the ISR with a stalled disk that have flushed less than the leader. Returns none if the
+    /// others are fewer than `isr_min` (rule R52).
+    pub(in super::super) fn holding_up(
+        &self,
+        isr_min: u32,
+        is_stalled: impl Fn(NodeId) -> bool,
+    ) -> Vec<NodeId> {
+        let own = self.ends(self.this).unwrap_or_default().flushed;
+        let late = self.replicas.iter().filter(|r| r.in_sync && r.ends.flushed < own && is_stalled(r.node));
+        let late: Vec<NodeId> = late.map(|r| r.node).collect();
+        if self.len() - late.len() >= self.quorum(isr_min) { late } else { Vec::new() }
+    }
+
+    /// Returns the members of the ISR that have flushed more than the leader, in the order of the assignment.
+    pub(crate) fn flushed_further(&self) -> impl Iterator<Item = NodeId> {
+        let own = self.ends(self.this).unwrap_or_default().flushed;
+        self.replicas.iter().filter(move |r| r.in_sync && r.ends.flushed > own).map(|r| r.node)
+    }
+}

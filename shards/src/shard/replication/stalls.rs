@@ -1,0 +1,176 @@
+//! Moves work away from a node whose disk stands still (rules R52 and R53).
+//!
+//! The shard says so on all its streams. Its leaders then take it out of their ISRs, and its followers take its leads.
+//! They make the proposals, because the node's metadata log is on the same disk. Each acts only where its own replica has
+//! flushed more, so nothing moves while all disks are as bad.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::bursts::Kind;
+use super::{Replication, Timer};
+use crate::ids::{ConnId, NodeId};
+use crate::log::Slot;
+use crate::repair::Handover;
+use crate::shard::replicas::Replicas;
+use crate::stream::{Handle, Repair};
+use crate::time::Instant;
+
+/// A journal flush is overdue after this time.
+const FLUSH_OVERDUE: Duration = Duration::from_millis(700);
+/// The interval between checks while a disk is overdue or stands still.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// How long a node's word that its disk stands still holds.
+const REPORT_HOLDS: Duration = Duration::from_millis(500);
+/// How long that holds for a leader that gives up its lead. Its stream may close before its successor leads.
+const RESIGNATION_HOLDS: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Stalls {
+    /// Whether [`Timer::Disk`] is set.
+    is_watching: bool,
+    /// When the flush that was overdue at the last check had begun.
+    overdue: Option<Instant>,
+    /// Since when this shard's disk stands still.
+    since: Option<Instant>,
+    /// The other nodes whose disks stand still, each with the time until which that is believed.
+    peers: BTreeMap<NodeId, Instant>,
+}
+
+impl Replication {
+    pub(super) fn is_stalled(&self, node: NodeId) -> bool {
+        self.stalls.peers.get(&node).is_some_and(|&until| self.now < until)
+    }
+
+    /// Whether `node` should leave ISRs for its stalled disk, which is pointless while this shard's is no better.
+    pub(super) fn is_worse(&self, node: NodeId) -> bool {
+        self.stalls.since.is_none() && self.is_stalled(node)
+    }
+
+    /// Starts to watch the flushes in progress, unless they are watched already.
+    #[inline]
+    pub(super) fn watch_disk(&mut self, replicas: &Replicas) {
+        if !self.stalls.is_watching
+            && !self.streams.is_empty()
+            && let Some(since) = replicas.flushing_since()
+            && self.peers.values().any(|peer| peer.reports_stalls)
+        {
+            self.stalls.is_watching = true;
+            self.timers.set(Timer::Disk, since + FLUSH_OVERDUE);
+        }
+    }
+
+    pub(super) fn check_disk(&mut self, replicas: &mut Replicas) {
+        let overdue = replicas.flushing_since().filter(|&since| since + FLUSH_OVERDUE <= self.now);
+        // A process that was paused sees its timers before its completions, so one look is not enough.
+        let stalled = std::mem::replace(&mut self.stalls.overdue, overdue).filter(|_| overdue.is_some());
+        self.stalls.is_watching = overdue.is_some();
+        if overdue.is_some() {
+            self.timers.set(Timer::Disk, self.now + CHECK_EVERY);
+        }
+        let shard = replicas.shard;
+        match (self.stalls.since, stalled) {
+            (None, None) => return,
+            (None, Some(since)) => {
+                self.stalls.since = Some(since);
+                tracing::warn!(
+                    %shard,
+                    "a journal flush has not ended for {} ms: replicas on other nodes take over; check this node's disk",
+                    (self.now - since).as_millis()
+                );
+            }
+            (Some(since), None) => {
+                self.stalls.since = None;
+                tracing::info!(%shard, "the disk works again after {} ms", (self.now - since).as_millis());
+            }
+            (Some(_), Some(_)) => {}
+        }
+        for conn in self.conns() {
+            if stalled.is_some()
+                && self.hears_stalls(conn)
+                && let Some(encoder) = self.say(conn)
+            {
+                encoder.repair(Handle(0), Repair::Stalled);
+            }
+        }
+        for slot in replicas.partitions.taken() {
+            self.resign_if_stalled(replicas, slot);
+        }
+    }
+
+    fn hears_stalls(&self, conn: ConnId) -> bool {
+        // The node may have been downgraded since the registration that this shard knows.
+        self.streams.get(&conn).is_some_and(|stream| {
+            self.nodes.get(&stream.node).is_some_and(|known| known.epoch == stream.epoch)
+                && self.peers.get(&stream.node).is_some_and(|peer| peer.reports_stalls)
+        })
+    }
+
+    /// Asks a follower that has flushed more to take the lead, and sends the producers away. The leader takes records
+    /// again only when its disk works, because until then it may not hear that it was replaced.
+    fn resign_if_stalled(&mut self, replicas: &mut Replicas, slot: Slot) {
+        if self.stalls.since.is_none() {
+            replicas.partitions[slot].set_resigning(false);
+            return;
+        }
+        let Some(in_sync) = replicas.partitions[slot].in_sync() else { return };
+        let successor = in_sync.flushed_further().find_map(|node| {
+            let (follower, log) = self.standings(slot).find(|(follower, _)| follower.node == node)?;
+            let is_fit = self.may_succeed(node) && !self.is_stalled(node) && !log.has_holes && !log.is_blind;
+            Some(follower).filter(|_| is_fit && self.hears_stalls(follower.conn))
+        });
+        let Some(successor) = successor else { return };
+        let is_news = replicas.partitions[slot].set_resigning(true);
+        if let Some(encoder) = self.say(successor.conn) {
+            encoder.repair(successor.handle, Repair::Succeed);
+        }
+        if is_news {
+            replicas.refuse_waiters(slot);
+            let (name, node) = (replicas.named(replicas.partitions[slot].id), successor.node);
+            self.log_event(
+                Kind::Resigned,
+                format_args!(
+                    "{name}: passing the lead to node {node}, because this node's disk stands still"
+                ),
+            );
+        }
+    }
+
+    /// Notes that the disk at the other end of a stream stands still.
+    pub(super) fn on_stalled(&mut self, conn: ConnId) {
+        self.believe_stalled(conn, REPORT_HOLDS);
+    }
+
+    fn believe_stalled(&mut self, conn: ConnId, time: Duration) {
+        let Some(stream) = self.streams.get(&conn) else { return };
+        let until = self.stalls.peers.entry(stream.node).or_insert(self.now);
+        *until = (self.now + time).max(*until);
+        if !self.timers.is_set(Timer::StalledPeers) {
+            self.timers.set(Timer::StalledPeers, self.now);
+        }
+    }
+
+    /// Proposes ISRs without the followers whose disks stand still, and with those whose disks work again.
+    pub(super) fn check_stalled_peers(&mut self, replicas: &mut Replicas) {
+        self.stalls.peers.retain(|_, until| self.now < *until);
+        if !self.stalls.peers.is_empty() {
+            self.timers.set(Timer::StalledPeers, self.now + CHECK_EVERY);
+        }
+        for slot in replicas.partitions.taken() {
+            self.reconsider(replicas, slot);
+        }
+    }
+
+    /// Asks the controller for the lead, which the leader on `conn` has offered.
+    pub(super) fn succeed(&mut self, replicas: &Replicas, slot: Slot, conn: ConnId) {
+        self.believe_stalled(conn, RESIGNATION_HOLDS);
+        let partition = &replicas.partitions[slot];
+        // The request holds for one partition epoch, so this replica is in the ISR if it is granted.
+        if let Some(follower) = partition.follower().filter(|follower| follower.in_sync)
+            && let Some(own) = self.nodes.get(&partition.node())
+        {
+            let epochs = (follower.epoch, partition.partition_epoch());
+            self.handovers.push(Handover::new(partition.id, epochs, (partition.node(), own.epoch)));
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Tests of a partition that commits by a quorum of two of its three replicas.
+
+use super::cluster::*;
+use super::harm::*;
+use super::world::*;
+use super::*;
+use crate::repair::{Directive, Peer};
+
+const MOMENT: Duration = Duration::from_millis(50);
+
+fn by_quorum(records: u64) -> World {
+    let mut world = World::new(Kept::Journal, 0);
+    world.by_quorum = true;
+    world.publish();
+    world.write_numbered(0..records);
+    world
+}
+
+/// Returns a cluster in which only A and C have the last three of five committed records, and B is first in line.
+fn with_b_behind() -> World {
+    let mut world = by_quorum(2);
+    world.held.insert((A, B));
+    world.write_numbered(2..5);
+    assert_eq!((world.state.isr.len(), world.replica(B, 0).log_end()), (3, Offset(2)));
+    world
+}
+
+fn leads(world: &World, node: NodeId) -> bool {
+    world.replica(node, 0).is_leader()
+}
+
+fn send(world: &mut World, text: &str) -> u64 {
+    let (leader, deadline) = (world.leader(), world.now() + WAIT);
+    let token = world.rig(leader).op(0, Op::Append { acks: Acks::All, deadline, records: keyed(text) });
+    world.pass(MOMENT);
+    token
+}
+
+#[test]
+fn a_record_is_committed_by_the_leader_and_any_follower_but_not_without_the_leader() {
+    for (slow, is_committed) in [(&[B][..], true), (&[C], true), (&[B, C], false), (&[A], false)] {
+        let mut world = by_quorum(1);
+        world.slow_disks.extend(slow);
+        let token = send(&mut world, "next");
+        assert_eq!(world.base(A, token), is_committed.then_some(1), "{slow:?} are slow");
+    }
+}
+
+#[test]
+fn a_successor_copies_the_committed_records_that_it_lacks_and_keeps_the_lead() {
+    let mut world = with_b_behind();
+    world.crash(&[A]);
+    world.held.clear();
+    let epoch = world.state.leader_epoch;
+    world.pass(MOMENT);
+    assert_eq!((world.leader(), world.state.leader_epoch), (B, epoch));
+    assert_eq!(world.consume().unwrap(), world.written);
+    assert_eq!(world.elr, [], "B has confirmed that it and C have all records");
+    world.start_up(&[A]);
+    world.assert_whole();
+}
+
+#[test]
+fn a_planned_successor_gets_the_end_of_the_log_from_the_old_leader() {
+    let mut world = with_b_behind();
+    world.cut_off(C);
+    world.lead(B);
+    world.held.clear();
+    world.pass(SECOND);
+    assert_eq!(world.leader(), B);
+    assert_eq!(world.consume().unwrap(), world.written);
+}
+
+#[test]
+fn a_successor_never_leads_without_enough_answers_until_an_operator_says_so() {
+    let mut world = with_b_behind();
+    world.crash(&[C, A]);
+    world.pass(3 * WAIT);
+    assert!(world.leader() == B && !leads(&world, B));
+    world.accept_loss();
+    assert!(leads(&world, B));
+}
+
+#[test]
+fn a_fenced_follower_is_still_asked_until_the_others_have_what_it_had() {
+    let mut world = with_b_behind();
+    world.crash(&[C]);
+    world.pass(SECOND);
+    assert_eq!(world.elr, [C], "B lacks committed records");
+    world.held.clear();
+    world.pass(MOMENT);
+    assert_eq!(world.elr, []);
+    world.crash(&[A]);
+    assert!(leads(&world, B), "B has all records, and need not ask");
+}
+
+#[test]
+fn a_successor_drops_its_own_records_for_those_of_a_node_that_may_not_lead() {
+    let mut world = by_quorum(2);
+    world.lead(B);
+    world.pass(SECOND);
+    world.cut_off(B);
+    world.produce(Acks::Leader, keyed("replaced")).unwrap();
+    world.lead(A);
+    world.pass(SECOND);
+    world.write_numbered(2..5);
+    let peers = ALL.map(|node| Peer { may_lead: node != C, ..Peer::new(node) });
+    world.direct(B, Directive::Peers(peers.into()));
+    world.crash(&[A]);
+    world.cut_off.clear();
+    world.pass(3 * SECOND);
+    assert_eq!(world.leader(), B);
+    assert_eq!(world.consume().unwrap(), world.written);
+}
+
+#[test]
+fn after_a_crash_one_more_answer_outvotes_a_disk_that_lost_records_unnoticed() {
+    let mut world = with_b_behind();
+    world.crash(&[C, B, A]);
+    world.held.clear();
+    world.harm_journal(A, &numbered(3), Harm::Zeroed);
+    world.start_up(&[A, B]);
+    world.pass(WAIT / 2);
+    assert!(!leads(&world, A) && !leads(&world, B));
+    world.start_up(&[C]);
+    world.assert_whole();
+}
+
+/// This is figure 8 of the Raft paper, with no fault but cut links.
+#[test]
+fn a_record_of_an_old_epoch_that_a_later_leader_committed_outranks_one_of_an_epoch_in_between() {
+    for durability in [Durability::Fsync, Durability::Replicated] {
+        let mut world = by_quorum(1);
+        world.state.config.durability = durability;
+        world.publish();
+        world.cut_off(A);
+        world.produce(Acks::Leader, keyed("committed")).unwrap();
+        world.lead(C);
+        world.pass(SECOND);
+        world.cut_off(C);
+        world.produce(Acks::Leader, keyed("replaced")).unwrap();
+        world.cut_off.remove(&A);
+        world.lead(A);
+        world.pass(3 * SECOND);
+        world.written.push("committed".into());
+        assert_eq!(world.consume().unwrap(), world.written);
+        world.cut_off(A);
+        world.cut_off.remove(&C);
+        world.lead(C);
+        world.pass(3 * SECOND);
+        assert_eq!(world.consume().unwrap(), world.written, "{durability:?}");
+    }
+}
