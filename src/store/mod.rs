@@ -27,7 +27,7 @@
 //! | snapshot with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
 //! | snapshot with the key-value store, from feature level 4 on | 5 | 9c36dd8 |
 //! | snapshot with the features of level 5 | 6 | b4a94f8 to 102a49e |
-//! | snapshot with the copies that a quorum assures, from feature level 7 on | 7 | 25588a6 |
+//! | snapshot with the copies that a quorum assures, from feature level 7 on | 7 | eb2dc03 |
 //!
 //! Feature level 5 adds listeners, users, ACLs, quotas and node draining. Its rows give a range of Git commits, because
 //! these features were added one by one.

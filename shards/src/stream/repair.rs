@@ -32,7 +32,7 @@ pub(crate) struct Standing {
     pub log_start: Offset,
     pub log_end: Offset,
     pub high_watermark: Offset,
-    /// The end of the compacted part, or 0 while the log is damaged.
+    /// The end of the durably compacted part, or 0 while the log is damaged.
     pub cleaned: Offset,
     /// Whether the replica has been in the ISR since its node started.
     pub is_proven: bool,

@@ -55,7 +55,7 @@ impl Builder for ClusterBuilder {
         }
         let scrub_every = r.chance(700).then(|| Duration::from_millis(r.range(300..5000)));
         let mut fairness = Fairness::default();
-        if !plan.config.forgets && r.chance(300) {
+        if r.chance(300) {
             // Some of the clients then count as bulk, which waits for its turns and for flushes.
             let record = plan.config.value_max as usize;
             fairness.modest_bytes = (record * *r.pick(&[1, 8, 40])) as u64;

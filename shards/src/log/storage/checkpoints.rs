@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use super::log::Log;
 use super::work::Work;
-use super::{Noted, Stop, Storage, UnderWay};
+use super::{Noted, RepairEvent, Stop, Storage, StorageEvent, UnderWay};
 use crate::ids::{Offset, PartitionId};
 use crate::log::checkpoint::{Damage, Encoder, LogState, Resume};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
@@ -50,7 +50,7 @@ const REST_MAX: Duration = Duration::from_secs(5);
 /// Maximum delay between a compaction and the start of the next checkpoint. The files that the compaction replaced can
 /// be removed only after a checkpoint, so this delay limits how long they occupy the disk.
 const DOOMED_MAX: Duration = Duration::from_secs(60);
-/// The least time between a checkpoint and one that is wanted because the damage of a log has changed.
+/// The least time between a checkpoint and one that is wanted, such as for a change of a log's damage.
 const WANTED_REST: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
@@ -88,6 +88,8 @@ pub(super) struct Checkpoints {
     /// When compaction replaced the oldest segment that still awaits a checkpoint. Only a checkpoint allows such a
     /// segment to be removed.
     doomed_since: Option<Instant>,
+    /// The logs whose compactions the checkpoint in progress makes durable.
+    compacted: Vec<Slot>,
 }
 
 /// A segment that compaction has replaced and that waits to be removed.
@@ -346,6 +348,7 @@ impl Storage {
         }));
         self.checkpoints.removable.append(&mut self.checkpoints.doomed);
         self.checkpoints.doomed_since = None;
+        self.checkpoints.compacted.clear();
     }
 
     /// Returns how many syncs a checkpoint may have in flight now.
@@ -420,6 +423,10 @@ impl Storage {
             return;
         }
         log.checkpointed = self.checkpoints.number;
+        log.cleaned_storing = log.cleaned;
+        if log.cleaned > log.cleaned_stored {
+            self.checkpoints.compacted.push(slot);
+        }
         let state = state_of(log);
         let mut left = 0;
         if let Some(from) = log.unsynced_from.take() {
@@ -661,6 +668,13 @@ impl Storage {
         };
         let removing = &self.removing;
         self.tombs.retain(|partition, lsn| lsn.chunk >= first_chunk || removing.contains_key(partition));
+        for slot in std::mem::take(&mut self.checkpoints.compacted) {
+            let Some(log) = self.log_mut(slot) else { continue };
+            log.cleaned_stored = log.cleaned_stored.max(log.cleaned_storing);
+            if self.repairs && self.live(slot).is_some() {
+                self.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
+            }
+        }
         for Doomed { name, .. } in std::mem::take(&mut self.checkpoints.removable) {
             self.reader.forget(name);
             for file in [FileName::Segment(name), FileName::Index(name)] {

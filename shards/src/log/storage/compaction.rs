@@ -425,6 +425,10 @@ impl Storage {
         log.recount();
         log.cleaned = done.cleaned;
         (log.horizon_ms, log.held) = (cleaning.horizon_ms(), cleaning.held());
+        // The other replicas keep their expired tombstones until this compaction is durable.
+        if self.repairs && log.held.is_some_and(|end| log.cleaned_stored < end) {
+            self.checkpoints.want();
+        }
         let generation = done.by.iter().map(SegmentMeta::compactions).max().unwrap_or(0);
         log.rests_until = now + Duration::from_secs((generation / GENERATIONS_PER_REST_SECOND).into());
         // Consumers would otherwise receive records that compaction has removed, as long as these are in memory.

@@ -64,6 +64,11 @@ impl Storage {
         self.live(slot).map_or(Offset::ZERO, |log| log.cleaned)
     }
 
+    /// Returns how much of [`Storage::cleaned`] a crash cannot undo.
+    pub(crate) fn cleaned_stored(&self, slot: Slot) -> Offset {
+        self.live(slot).map_or(Offset::ZERO, |log| log.cleaned_stored)
+    }
+
     /// Returns a value that changes whenever the log is truncated.
     pub(crate) fn last_cut(&self, slot: Slot) -> Lsn {
         self.live(slot).map_or(Lsn::ZERO, |log| log.cut)

@@ -67,6 +67,10 @@ pub(super) struct Log {
     pub index: IndexState,
     /// Compaction has processed everything before this offset.
     pub cleaned: Offset,
+    /// How much of `cleaned` the last complete checkpoint holds. A crash undoes the compactions beyond it.
+    pub cleaned_stored: Offset,
+    /// The same for the checkpoint in progress.
+    pub cleaned_storing: Offset,
     /// When the tombstones that the last compaction kept expire, in ms since the epoch. A restart loses this time, and
     /// they then stay until new records cause a compaction.
     pub horizon_ms: Option<i64>,
@@ -188,6 +192,8 @@ impl Log {
             grown: None,
             index: IndexState::Unknown,
             cleaned: Offset::ZERO,
+            cleaned_stored: Offset::ZERO,
+            cleaned_storing: Offset::ZERO,
             horizon_ms: None,
             held: None,
             rests_until: Instant::ZERO,
@@ -210,6 +216,13 @@ impl Log {
 
     pub fn name(&self, segment: &SegmentMeta) -> SegmentName {
         SegmentName { partition: self.partition, base: segment.base, generation: segment.generation }
+    }
+
+    /// Notes that the records from `offset` on may be ones that compaction has not seen.
+    pub fn dirty_from(&mut self, offset: Offset) {
+        for cleaned in [&mut self.cleaned, &mut self.cleaned_stored, &mut self.cleaned_storing] {
+            *cleaned = offset.min(*cleaned);
+        }
     }
 
     /// Whether the log is empty at offset 0, with no pending changes. A checkpoint need not record such a log.

@@ -236,7 +236,7 @@ impl Storage {
         log.end = state.end;
         log.moved.start = state.start;
         log.moved.end = state.end;
-        log.cleaned = state.cleaned;
+        (log.cleaned, log.cleaned_stored) = (state.cleaned, state.cleaned);
         log.segments = std::mem::take(&mut state.segments);
         log.recount();
         let is_rebuilt = self.rebuild().is_some();

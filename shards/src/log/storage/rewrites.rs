@@ -224,7 +224,7 @@ impl Storage {
         log.recount();
         self.counts.segment_bytes = self.counts.segment_bytes + log.segment_bytes - before;
         // The supplier may have compacted less.
-        log.cleaned = log.cleaned.min(new.base);
+        log.dirty_from(new.base);
         // The batches in memory may have the hole between them.
         log.evict_compacted(new.end);
         self.change_damage(slot, |damage| damage.remove(new.base..new.end));

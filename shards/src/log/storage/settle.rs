@@ -559,7 +559,7 @@ impl Storage {
                 }
                 log.moved.start = start;
                 log.moved.end = end;
-                log.cleaned = log.cleaned.min(end);
+                log.dirty_from(end);
                 match grows {
                     Growth::AsBefore => {}
                     Growth::Closed => log.is_growing = false,

@@ -17,7 +17,7 @@ impl Replicas {
         let is_suspect = damage.is_some_and(|damage| damage.is_tail_suspect);
         // While this replica takes records from others, no tombstone that they need may go.
         let is_whole = !standing.is_blind && damage.is_none_or(|damage| damage.holes.is_empty());
-        let cleaned = if is_whole { self.storage.cleaned(slot) } else { Offset::ZERO };
+        let cleaned = if is_whole { self.storage.cleaned_stored(slot) } else { Offset::ZERO };
         let is_beyond_repair = self.beyond_repair.contains(&slot);
         Standing { cleaned, is_suspect, has_holes, is_beyond_repair, ..standing }
     }

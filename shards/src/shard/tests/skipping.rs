@@ -164,6 +164,29 @@ fn nor_does_one_that_is_found_damaged_before_a_restarted_replica_has_compacted_a
 }
 
 #[test]
+fn nor_does_a_repair_from_a_replica_whose_compaction_a_crash_has_undone() {
+    for records in 6..16 {
+        let mut world = World::new(Kept::Compacted, 0);
+        ["a=kept", "d=deleted"].into_iter().for_each(|text| world.write(text));
+        (0..5).for_each(|_| world.write("z=0"));
+        world.write("d=");
+        for _ in 0..records {
+            world.write("z=0");
+            world.pass(SECOND / 10);
+        }
+        world.verify(&[B, C]);
+        world.crash(&[A]);
+        world.uncompacted.insert(A);
+        world.start_up(&[A]);
+        world.pass(3 * SECOND);
+        world.lead(A);
+        world.harm_segment(B, "a=kept", super::harm::Harm::Removed);
+        world.verify(&[B]);
+        world.assert_table(&["a=kept"]);
+    }
+}
+
+#[test]
 fn a_deletion_is_answered_once_it_is_on_every_disk_and_a_repeated_one_no_sooner() {
     for slow in ALL {
         let mut world = World::new(Kept::Journal, 5);
