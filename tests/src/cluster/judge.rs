@@ -249,7 +249,10 @@ impl Judge for ClusterCheckers {
                 self.agreement.on_committed(partition, high_watermark, epoch);
             }
         }
-        self.maximal_isr.check(truth, quorum, self.watermarks.committed(partition), excused)?;
+        // A bad disk that has just copied what it lost leads before it has flushed that again.
+        let is_flushing = quorum.is_some() && log_end >= committed && flushed_end < committed;
+        let may_lack = if is_flushing { self.victim } else { excused };
+        self.maximal_isr.check(truth, quorum, self.watermarks.committed(partition), may_lack)?;
         let end = self.agreement.end(partition).filter(|end| *end > log_start);
         let last = end.map(|end| Offset(end.0 - 1)).map(|at| (at, epoch_of(at)));
         let has_advanced = leads.is_some() && high_watermark > committed;
