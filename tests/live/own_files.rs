@@ -166,13 +166,20 @@ impl Trial {
         });
     }
 
+    /// Waits for the next second. A node that is replaced counts its starts from the clock, which must be ahead of them.
+    fn victim_to_start(&self) -> &Home {
+        let second = || highwater_shards::reactor::clock::wall_ms() / 1000;
+        let now = second();
+        wait_for("the next second", || (second() > now).then_some(self.victim()))
+    }
+
     /// Starts node 3 as often as a supervisor would, and runs the command if the node names it. Returns whether it did.
     fn follow_the_messages(&mut self) -> bool {
         let admin = self.fleet.homes[0].admin.to_string();
         let mut is_replaced = false;
         fs::write(&self.victim().log, "").unwrap();
         for _ in 0..3 {
-            let mut node = self.victim().spawn();
+            let mut node = self.victim_to_start().spawn();
             let runs = wait_for("node 3 to serve or to end", || {
                 let runs = node.is_running();
                 if !is_replaced && node.log_text().contains(REPLACE) {
@@ -216,7 +223,7 @@ impl Trial {
         if harm == Harm::Older {
             assert!(self.nodes[2].take().unwrap().stop().success());
             copy(&self.victim().data, &self.victim().root.join("older"));
-            self.nodes[2] = Some(self.victim().start());
+            self.nodes[2] = Some(self.victim_to_start().start());
             self.check();
         }
         self.write();
@@ -295,7 +302,7 @@ fn damaged_metadata_is_set_aside_and_its_logs_go_to_no_other_node_or_cluster() {
     }
     let [aside] = &trial.set_aside()[..] else { panic!("{:?}", trial.set_aside()) };
     assert_eq!(fs::read(trial.victim().data.join(aside).join("metadata.redb")).unwrap(), garbage);
-    let (status, said) = trial.victim().start_refused();
+    let (status, said) = trial.victim_to_start().start_refused();
     assert!(status.code() == Some(1) && said.lines().last().unwrap().contains(REPLACE), "{status}: {said}");
     assert!(trial.follow_the_messages());
     trial.check();
@@ -310,9 +317,9 @@ fn damaged_metadata_is_set_aside_and_its_logs_go_to_no_other_node_or_cluster() {
     fs::copy(trial.victim().data.join("owner"), empty.data.join("owner")).unwrap();
     let (_, said) = empty.start_refused();
     assert!(said.contains("Put the old one back"), "{said}");
-    let (_, said) = trial.victim().start_refused();
+    let (_, said) = trial.victim_to_start().start_refused();
     assert!(said.lines().last().unwrap().contains("Start it again"), "{said}");
-    trial.nodes[2] = Some(trial.victim().start());
+    trial.nodes[2] = Some(trial.victim_to_start().start());
     trial.check();
 }
 

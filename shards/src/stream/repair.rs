@@ -13,6 +13,7 @@
 //! Diverges    37   epoch i32, end u64
 //! Stalled     38
 //! Succeed     39
+//! StartAnew   40
 //! ```
 
 use bytes::{BufMut, Bytes};
@@ -94,6 +95,8 @@ pub(crate) enum Repair {
     Stalled,
     /// A leader whose disk stands still asks the follower to take the lead.
     Succeed,
+    /// A leader lets a follower empty its log, if that is the only way to mend its holes.
+    StartAnew,
 }
 
 /// A message `M` of replication, or one of repair.
@@ -115,6 +118,7 @@ impl Encoder {
             Repair::Diverges(_) => 37,
             Repair::Stalled => 38,
             Repair::Succeed => 39,
+            Repair::StartAnew => 40,
         };
         self.put(kind, |out| {
             out.put_u32(handle.0);
@@ -147,7 +151,7 @@ impl Encoder {
                     out.put_i32(epoch.wire());
                     out.put_u64(end.0);
                 }
-                Repair::Stalled | Repair::Succeed => {}
+                Repair::Stalled | Repair::Succeed | Repair::StartAnew => {}
             }
         });
         if let Repair::Supply(Supply { batches, .. }) = message
@@ -164,7 +168,7 @@ fn epoch(fields: &mut Fields<'_>) -> Result<Option<LeaderEpoch>, StreamError> {
 
 impl<M: Message> Message for WithRepair<M> {
     fn read(kind: u8, f: &mut Fields<'_>) -> Result<Self, StreamError> {
-        if !(32..=39).contains(&kind) {
+        if !(32..=40).contains(&kind) {
             return M::read(kind, f).map(Self::Plain);
         }
         let handle = f.handle()?;
@@ -214,7 +218,8 @@ impl<M: Message> Message for WithRepair<M> {
                 Repair::Diverges(EpochEnd { epoch, end: f.offset()? })
             }
             38 => Repair::Stalled,
-            _ => Repair::Succeed,
+            39 => Repair::Succeed,
+            _ => Repair::StartAnew,
         };
         Ok(Self::Repair(handle, message))
     }
@@ -246,7 +251,13 @@ mod tests {
     fn of_level_7() -> Vec<Repair> {
         let (epoch, end) = (LeaderEpoch(7), Offset(3));
         let tail = Repair::Tail { from: end, last_epoch: Some(epoch) };
-        vec![tail, Repair::Diverges(EpochEnd { epoch, end }), Repair::Stalled, Repair::Succeed]
+        vec![
+            tail,
+            Repair::Diverges(EpochEnd { epoch, end }),
+            Repair::Stalled,
+            Repair::Succeed,
+            Repair::StartAnew,
+        ]
     }
 
     fn frame(messages: Vec<Repair>) -> Bytes {

@@ -42,7 +42,9 @@ impl Builder for ClusterBuilder {
     fn build(&mut self, plan: Plan<'_, SimFront>) -> Shard<SimFront> {
         let mut config = shard_config(&plan);
         if !plan.config.repairs() {
-            return Shard::new(config, plan.front);
+            // Elections by quorum need the joined epochs, which only a shard that repairs reads back.
+            let (shard, by_quorum) = (Shard::new(config, plan.front), plan.config.quorum);
+            return if by_quorum { shard.with_repair(None) } else { shard };
         }
         let mut r = Rng::new(plan.config.seed, "repair config", 0);
         let storage = &mut config.storage;

@@ -303,6 +303,7 @@ impl Replication {
         }
         let voters = self.voters(replicas, slot);
         let verdict = self.verdict(replicas, slot, &voters, patience);
+        tracing::debug!("{}: {verdict:?} of {voters:?}", replicas.named(replicas.partitions[slot].id));
         let candidate = self.candidacies.all.get_mut(&slot).expect("it was just found");
         candidate.is_best = verdict == Verdict::Best(voters[0].node);
         match verdict {

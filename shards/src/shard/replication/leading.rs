@@ -210,8 +210,9 @@ impl Replication {
         match (message, out.subs.get_mut(&handle)) {
             (Repair::Standing(standing), Some(sub)) => {
                 sub.standing = Some(standing);
-                let slot = sub.slot;
+                let (slot, node) = (sub.slot, self.streams[&conn].node);
                 self.agree_on_removal(replicas, slot);
+                self.let_start_anew(replicas, slot, Subscriber { node, conn, handle });
                 self.reconsider(replicas, slot);
                 self.wake_repair(replicas, slot);
             }
@@ -230,7 +231,7 @@ impl Replication {
                 }
             }
             (Repair::Stalled, _) => self.on_stalled(conn),
-            (Repair::Terms(_) | Repair::Tail { .. } | Repair::Succeed, _) => {
+            (Repair::Terms(_) | Repair::Tail { .. } | Repair::Succeed | Repair::StartAnew, _) => {
                 return Err(StreamError::Impossible("a leader's message from a follower"));
             }
         }

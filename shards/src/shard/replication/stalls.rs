@@ -87,7 +87,7 @@ impl Replication {
         }
         for conn in self.conns() {
             if stalled.is_some()
-                && self.hears_stalls(conn)
+                && self.is_of_level_7(conn)
                 && let Some(encoder) = self.say(conn)
             {
                 encoder.repair(Handle(0), Repair::Stalled);
@@ -98,7 +98,8 @@ impl Replication {
         }
     }
 
-    fn hears_stalls(&self, conn: ConnId) -> bool {
+    /// Whether the other end of a stream knows the messages that came with feature level 7.
+    pub(super) fn is_of_level_7(&self, conn: ConnId) -> bool {
         // The node may have been downgraded since the registration that this shard knows.
         self.streams.get(&conn).is_some_and(|stream| {
             self.nodes.get(&stream.node).is_some_and(|known| known.epoch == stream.epoch)
@@ -117,7 +118,7 @@ impl Replication {
         let successor = in_sync.flushed_further().find_map(|node| {
             let (follower, log) = self.standings(slot).find(|(follower, _)| follower.node == node)?;
             let is_fit = self.may_succeed(node) && !self.is_stalled(node) && !log.has_holes && !log.is_blind;
-            Some(follower).filter(|_| is_fit && self.hears_stalls(follower.conn))
+            Some(follower).filter(|_| is_fit && self.is_of_level_7(follower.conn))
         });
         let Some(successor) = successor else { return };
         let is_news = replicas.partitions[slot].set_resigning(true);

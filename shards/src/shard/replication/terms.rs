@@ -78,6 +78,22 @@ impl Replication {
         }
     }
 
+    /// Lets a damaged follower start anew, if it is its turn (rule R40). Its log may hold the last copy of what the leader
+    /// lacks. The leader knows all of its own holes by the time that one follower has copied everything.
+    pub(super) fn let_start_anew(&mut self, replicas: &Replicas, slot: Slot, to: Subscriber) {
+        let damaged = self.standings(slot).filter(|(_, log)| log.has_holes).map(|(of, _)| of.node);
+        let removed = replicas.partitions[slot].removal.removed;
+        let is_its_turn = damaged.min() == Some(to.node)
+            && !replicas.standing(slot).has_holes
+            && self.standings(slot).all(|(of, log)| of.node == to.node || log.log_end >= removed);
+        if is_its_turn
+            && self.is_of_level_7(to.conn)
+            && let Some(encoder) = self.say(to.conn)
+        {
+            encoder.repair(to.handle, Repair::StartAnew);
+        }
+    }
+
     pub(super) fn tell_all_terms(&mut self, replicas: &Replicas, slot: Slot) {
         for (subscriber, _) in self.standings(slot).collect::<Vec<_>>() {
             self.tell_terms(replicas, slot, subscriber);

@@ -146,7 +146,8 @@ fn records_of_an_earlier_epoch_are_committed_once_every_disk_has_joined_the_new_
         world.slow_disks.insert(slow);
         world.lead(B);
         world.held.clear();
-        world.pass(SECOND);
+        // Any longer, and the disk would count as stalled.
+        world.pass(SECOND / 2);
         assert_eq!(world.ends(B, 0), (0, 1, 2), "{slow}");
         world.slow_disks.clear();
         world.pass(SECOND);

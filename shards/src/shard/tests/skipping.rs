@@ -187,6 +187,30 @@ fn nor_does_a_repair_from_a_replica_whose_compaction_a_crash_has_undone() {
 }
 
 #[test]
+fn followers_that_must_start_anew_first_give_the_leader_what_it_lacks() {
+    let mut world = World::new(Kept::Compacted, 0);
+    world.uncompacted.extend([B, C]);
+    world.stop(&[B, C]);
+    world.start_up(&[B, C]);
+    world.pass(SECOND);
+    let table = ["a=first", "b=second", "c=third", "d=fourth"];
+    table.into_iter().for_each(|text| world.write(text));
+    world.churn();
+    world.churn();
+    // After a restart, A has to assume that it has removed tombstones as far as it has compacted.
+    world.stop(&ALL);
+    for (node, text) in ALL.into_iter().zip(&table[1..]) {
+        world.harm_segment(node, text, super::harm::Harm::Record);
+    }
+    world.start_up(&ALL);
+    world.pass(SECOND);
+    world.lead(A);
+    world.verify(&[B, C]);
+    world.pass(10 * SECOND);
+    world.assert_table(&table);
+}
+
+#[test]
 fn a_deletion_is_answered_once_it_is_on_every_disk_and_a_repeated_one_no_sooner() {
     for slow in ALL {
         let mut world = World::new(Kept::Journal, 5);

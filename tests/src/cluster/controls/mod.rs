@@ -375,7 +375,7 @@ impl Plane<SimWire> for Planes {
             placement: Placement::default(),
             // Few coordinators last for the usual 3 s while there are faults.
             first_rebalance_delay: Duration::from_millis(*cx.rng.pick(&[0, 100, 3000])),
-            feature_level: if cx.config.quorum {
+            feature_level: if cx.config.quorum || cx.config.forgets {
                 FeatureLevel::HIGHEST
             } else if cx.config.groups || cx.config.transactions || cx.config.repairs() {
                 FeatureLevel::REPAIR

@@ -51,6 +51,12 @@ impl Replication {
             }
             (Repair::Stalled, _) => self.on_stalled(conn),
             (Repair::Succeed, Some(slot)) => self.succeed(replicas, slot, conn),
+            (Repair::StartAnew, Some(slot)) => {
+                let owed = replicas.partitions[slot].removal.owed;
+                if replicas.has_lost_tombstones(slot, owed) {
+                    self.empty_stale(replicas, slot, (conn, handle), owed);
+                }
+            }
             (Repair::Tail { from, last_epoch }, Some(slot)) => {
                 self.supply_tail(replicas, slot, (conn, handle), (from, last_epoch));
             }
@@ -75,8 +81,7 @@ impl Replication {
         let partition = &replicas.partitions[slot];
         let (start, end) = (partition.log_start(), partition.log_end());
         // The log holds records whose tombstones and markers it would never get (rule R40).
-        let is_stale =
-            (start < end && end < terms.removed) || replicas.has_lost_tombstones(slot, terms.removed);
+        let is_stale = start < end && end < terms.removed;
         if is_stale && partition.removal.removed < terms.removed {
             return self.empty_stale(replicas, slot, (conn, handle), terms.removed);
         }

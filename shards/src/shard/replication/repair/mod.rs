@@ -202,7 +202,12 @@ impl Replication {
         if self.repairs.job.is_some() {
             self.repairs.queue.insert(slot);
         } else if is_stale && let Some(subscription) = subscription {
-            self.empty_stale(replicas, slot, subscription, owed);
+            if !self.is_of_level_7(subscription.0) {
+                return self.empty_stale(replicas, slot, subscription, owed);
+            }
+            // The leader answers when it is this follower's turn.
+            self.tell_standing(replicas, slot, subscription);
+            self.end_pass(replicas, slot);
         } else if !has_untried || is_stale {
             self.end_pass(replicas, slot);
         } else if replicas.storage.begin_repair(slot, repair.from) {
