@@ -1,8 +1,9 @@
 //! The interface between a shard and the client protocol that it serves.
 //!
 //! This module does no I/O. A shard keeps one session per client connection and passes frames, operation results and
-//! timeouts to it. The session responds with actions, through [`Cx`]. A session stays on the core where its connection
-//! arrived. It never touches a partition itself, but submits operations to the shard that owns the partition.
+//! timeouts to it. The session responds with actions, through [`Cx`]. A session of your own protocol stays on the core
+//! where its connection arrived. It never touches a partition itself, but submits operations to the shard that owns the
+//! partition.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -10,6 +11,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
+use crate::handoff::Packed;
 use crate::ids::{ConnId, NodeId, PartitionId, ShardId, TopicId};
 use crate::mail::{Answer, Op, Token};
 use crate::stats::{FrontStats, LoginStats};
@@ -167,6 +169,35 @@ pub trait Front: Sized + 'static {
     /// Returns the number of in-flight requests on this connection. The shard stops reading from the connection
     /// while this number is at the shard's limit.
     fn in_flight(&self, session: &Self::Session) -> usize;
+
+    /// Tells every shard that a partition has moved between two of them, after [`Self::on_view`] has shown it.
+    /// Operations that name the old shard still reach the partition, in order.
+    #[expect(unused_variables, reason = "named for those who implement it")]
+    fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId) {}
+
+    /// Whether the protocol is still passing on its state of the partition that has moved. The next move waits for that.
+    #[doc(hidden)]
+    fn is_handing_over(&self) -> bool {
+        false
+    }
+
+    /// Whether the session could go on at another shard, once it has no request in flight.
+    #[doc(hidden)]
+    fn may_move(&self, _: ConnId, _: &Self::Session) -> bool {
+        false
+    }
+
+    /// Ends a session here for which [`Self::may_move`] holds, and returns what [`Self::unpack`] needs.
+    #[doc(hidden)]
+    fn pack(&mut self, _: &mut Cx<'_, Self>, _: Self::Session) -> Packed {
+        unreachable!("no session of this protocol may move")
+    }
+
+    /// Continues a session from another shard.
+    #[doc(hidden)]
+    fn unpack(&mut self, _: &mut Cx<'_, Self>, _: Packed) -> Self::Session {
+        unreachable!("no session of this protocol may move")
+    }
 
     /// Returns the shard that owns this node's replica of `partition`. A follower that asks the wrong shard for the
     /// partition is redirected to this owner. The default returns `None`, which is enough for a node with one shard.

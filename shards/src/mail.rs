@@ -489,6 +489,12 @@ pub enum FromControl<V, R> {
     CatchUpLimit(Option<u64>),
     /// Concerns damage, repair, or the comparison of logs.
     Repair(crate::repair::Directive),
+    /// A step in moving a replica to another shard.
+    #[doc(hidden)]
+    Handoff(crate::handoff::Handoff, crate::handoff::Order),
+    /// A replica has moved. The view says so, and has the revision of the last one.
+    #[doc(hidden)]
+    Placed(crate::handoff::Handoff, V),
 }
 
 /// Messages from a shard to the control core. `Q` is a session's request.
@@ -550,6 +556,9 @@ pub enum ToControl<Q> {
     Stopped,
     /// Asks to pass the lead of partitions to other replicas. The shard repeats this until an assignment answers it.
     HandOver(Vec<crate::repair::Handover>),
+    /// Concerns the moving of replicas between shards.
+    #[doc(hidden)]
+    Handoff(crate::handoff::Report),
 }
 
 /// Messages from one shard to another of the same node.
@@ -574,4 +583,7 @@ pub enum ShardMail {
         /// The result of the operation.
         answer: Answer,
     },
+    /// Concerns a replica or a connection that changes shards.
+    #[doc(hidden)]
+    Handoff(crate::handoff::Mail),
 }

@@ -18,6 +18,10 @@ pub struct ShardStats {
     pub connections: u64,
     /// Client connections opened since the start.
     pub connections_opened: u64,
+    /// Client connections that came from another shard, to be near their partitions.
+    pub connections_moved: u64,
+    /// How long the replicas that went to another shard held their requests, in nanoseconds.
+    pub handoff_pauses: Option<Histogram<u64>>,
     /// How many connections were closed for each [`crate::front::CloseReason`]. The string is the reason's name in
     /// snake case.
     pub connections_closed: Vec<(&'static str, u64)>,

@@ -43,6 +43,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use highwater_shards::ids::{PartitionIndex, ShardId};
 use tokio::sync::{mpsc, watch};
 
 pub use crate::handle::{Error, ErrorKind, Outcome, Pending, Result};
@@ -290,6 +291,21 @@ impl Engine {
     /// files.
     pub fn advice(&self) -> &[String] {
         &self.advice
+    }
+
+    /// Moves this node's replica of a partition to the shard `core`, while it serves. [`Cores::reserved`](crate::Cores)
+    /// keeps partitions on chosen shards for good.
+    pub fn move_to_core(&self, topic: &str, partition: u32, core: u16) -> Pending<()> {
+        let (client, name, index) =
+            (self.client(), format!("{topic}/{partition}"), PartitionIndex(partition));
+        let Some(partition) = self.site.image().topic(topic).map(|topic| topic.partition_id(index)) else {
+            return Pending::ready(Err(Error::no_topic(topic)));
+        };
+        Pending::begun(async move {
+            let moved = ask(&client.commands, |reply| Command::Move { partition, to: ShardId(core), reply });
+            let stays = |why| Error::new(ErrorKind::NotAvailable, format!("{name} stays on its core: {why}"));
+            moved.await.ok_or_else(Error::stopped)?.map_err(stays)
+        })
     }
 
     /// Returns the node's metrics in the text format of Prometheus, for a program that serves HTTP itself.

@@ -18,6 +18,7 @@ pub mod cluster;
 mod config;
 mod connect;
 mod context;
+mod cores;
 mod damage;
 mod docs;
 pub mod group;

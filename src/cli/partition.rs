@@ -1,6 +1,7 @@
 //! `highwater partition`: lists partitions, moves their replicas, cancels moves, and elects preferred leaders. All
 //! requests go to the admin port.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 
 use clap::{Args, Subcommand};
@@ -8,9 +9,10 @@ use highwater_shards::ids::NodeId;
 use serde_json::{Value, json};
 
 use super::AdminArgs;
+use super::cores::{self, Placement};
 use super::damage::accept;
 use super::moves::{self, Pace, layout};
-use super::output::{Table, count, list, printable, refused, show};
+use super::output::{Table, count, list, or_dash, printable, refused, show};
 use super::progress::step;
 use super::values::{Target, target};
 use crate::error::Failure;
@@ -20,6 +22,7 @@ pub(super) const HELP: &str = "\
 Examples:
   highwater partition list --unhealthy
   highwater partition move orders:3 --to 4,1,2
+  highwater partition move orders:3 --core 2
   highwater partition cancel orders:3
   highwater partition elect orders
 
@@ -31,7 +34,7 @@ A partition stays available while it moves: the old replicas leave once the new 
 pub enum PartitionCommand {
     /// Show where partitions are, and which are offline, under-replicated or moving
     List(ListArgs),
-    /// Move partitions to other nodes or change their number of replicas, and wait until that is done
+    /// Move partitions to other nodes or cores, or change their number of replicas, and wait until that is done
     Move(MoveArgs),
     /// Cancel moves in progress; the partitions keep their old replicas
     Cancel(Chosen),
@@ -72,8 +75,14 @@ pub struct ListArgs {
 #[derive(Debug, Args)]
 pub struct MoveArgs {
     /// The complete list of replica nodes after the move, with the leader first
-    #[arg(long, required = true, value_name = "NODE,...", value_delimiter = ',')]
+    #[arg(long, required_unless_present = "core", value_name = "NODE,...", value_delimiter = ',')]
     to: Vec<u32>,
+    /// Move the replicas to this core of their nodes instead, counted from 0 among the shards
+    #[arg(long, conflicts_with_all = ["to", "fewer_replicas", "no_wait"])]
+    core: Option<u16>,
+    /// Move only the replicas on this node to the core
+    #[arg(long, requires = "core", conflicts_with = "to")]
+    node: Option<u32>,
     /// Allow fewer replicas than the partitions have now; the other copies are deleted
     #[arg(long)]
     fewer_replicas: bool,
@@ -138,7 +147,22 @@ impl PartitionCommand {
 }
 
 impl MoveArgs {
+    fn to_core(&self, partitions: &[Partition], core: u16) -> Result<(), Failure> {
+        let mut moves = Vec::new();
+        for p in partitions {
+            let nodes = self.node.map_or_else(|| p.replicas.clone(), |node| vec![NodeId(node)]);
+            let one = |node| cores::Move { node, topic: p.topic.clone(), partition: p.partition, core };
+            moves.extend(nodes.into_iter().map(one));
+        }
+        moves.sort_by_key(|one| one.node);
+        step(&format!("moving {} to core {core}", count(moves.len(), "replica")));
+        cores::carry_out(&self.chosen.admin, &moves)
+    }
+
     fn run(&self, partitions: &[Partition]) -> Result<(), Failure> {
+        if let Some(core) = self.core {
+            return self.to_core(partitions, core);
+        }
         let admin = &self.chosen.admin;
         let to: Vec<NodeId> = self.to.iter().copied().map(NodeId).collect();
         let before = |p: &Partition| p.replicas.len() - p.adding.len();
@@ -189,9 +213,15 @@ fn trouble(partition: &Partition) -> Option<String> {
 }
 
 fn render(partitions: &[Partition], admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let mut table = Table::text(&["PARTITION", "LEADER", "REPLICAS", "IN SYNC", "STATE"]);
-    let mut values = Vec::new();
+    let mut table = Table::text(&["PARTITION", "LEADER", "REPLICAS", "IN SYNC", "STATE", "CORES"]);
+    let (mut values, placement) = (Vec::new(), Placement::of(admin));
+    let replicas =
+        placement.nodes.iter().flat_map(|node| node.replicas.iter().map(|replica| (node.id, replica)));
+    let placed: BTreeMap<_, _> =
+        replicas.map(|(node, of)| ((node, &of.topic, of.partition), of.core)).collect();
     for p in partitions {
+        let cores: Vec<_> =
+            p.replicas.iter().map(|&node| placed.get(&(node, &p.topic, p.partition))).collect();
         let leader = p.leader.map_or_else(|| "none".into(), |leader| leader.to_string());
         table.row([
             printable(&p.name()),
@@ -199,10 +229,11 @@ fn render(partitions: &[Partition], admin: &AdminArgs, out: &mut dyn Write) -> R
             list(&p.replicas),
             list(&p.in_sync),
             trouble(p).unwrap_or_else(|| "ok".into()),
+            list(&cores.iter().map(|core| or_dash(*core)).collect::<Vec<_>>()),
         ]);
         values.push(json!({
             "topic": p.topic, "partition": p.partition, "leader": p.leader, "replicas": p.replicas,
-            "in_sync": p.in_sync, "adding": p.adding, "removing": p.removing,
+            "in_sync": p.in_sync, "adding": p.adding, "removing": p.removing, "cores": cores,
         }));
     }
     let text = if partitions.is_empty() { "no such partitions".into() } else { table.render("") };

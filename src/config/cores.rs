@@ -80,6 +80,8 @@ pub struct Host {
     /// Whether this process runs in a container. If so, it cannot see which cores other nodes on the host have
     /// pinned.
     pub hides_nodes: bool,
+    /// How the cores are related.
+    pub topology: super::Topology,
 }
 
 impl Host {
@@ -219,7 +221,8 @@ impl CorePlan {
     /// Resolves the `cores` section into a plan for this host.
     ///
     /// Cores that are named in the configuration are checked and pinned. With `auto`, the control thread gets the
-    /// first usable core, and each remaining core gets a shard. `auto` pins the threads only if all of these hold:
+    /// first usable core, and each remaining core gets a shard. If some of them are isolated, only those do. `auto`
+    /// pins the threads only if all of these hold:
     ///
     /// - Every thread gets its own core. (On a single core, the control thread and one shard run unpinned.)
     /// - No CPU quota applies.
@@ -234,7 +237,7 @@ impl CorePlan {
         let wanted = match (&cores.shards, cores.shard_count) {
             (Some(list), _) => list.len(),
             (None, Some(count)) => count as usize,
-            (None, None) => shards_by_default(cores, host, usable.len()),
+            (None, None) => shards_by_default(cores, host, &usable),
         };
         let must_pin = cores.pin.unwrap_or(named);
         if wanted > usable.len().max(if must_pin { 1 } else { SHARING_SHARDS_MAX }) {
@@ -249,7 +252,9 @@ impl CorePlan {
             return Ok(unpinned(""));
         }
         let listed = cores.shards.clone().unwrap_or_default();
-        let control = cores.control.or_else(|| usable.iter().copied().find(|core| !listed.contains(core)));
+        let is_isolated = |core: &CoreId| host.topology.isolated.contains(core);
+        let free = usable.iter().copied().filter(|core| !listed.contains(core));
+        let control = cores.control.or_else(|| free.min_by_key(is_isolated));
         let Some(control) = control.filter(|_| wanted < usable.len()) else {
             return match (cores.pin, &cores.shards) {
                 (_, Some(_)) => Err(CoreError::NoCoreForControl { allowed: allowed() }),
@@ -261,11 +266,17 @@ impl CorePlan {
         };
         let shards: Vec<CoreId> = match cores.shards {
             Some(_) => listed,
-            None => usable.iter().copied().filter(|core| *core != control).take(wanted).collect(),
+            None => host.topology.choose(&usable, control, wanted),
         };
         let is_claimed =
             host.claimed.contains(&control) || shards.iter().any(|core| host.claimed.contains(core));
-        let shared = [(host.quota.is_some(), QUOTA), (is_claimed, CLAIMED), (host.hides_nodes, HIDDEN)];
+        // The kernel does not spread unpinned threads over isolated cores.
+        let may_float = !shards.iter().any(is_isolated);
+        let shared = [
+            (host.quota.is_some() && may_float, QUOTA),
+            (is_claimed, CLAIMED),
+            (host.hides_nodes && may_float, HIDDEN),
+        ];
         if let Some((_, because)) = shared.into_iter().find(|(is_so, _)| *is_so)
             && !named
             && cores.pin.is_none()
@@ -277,14 +288,14 @@ impl CorePlan {
     }
 }
 
-/// Returns the default shard count: one for each usable core except the control core. A cgroup CPU quota can
-/// lower the count, but not below one.
-fn shards_by_default(cores: &Cores, host: &Host, usable: usize) -> usize {
+/// Returns the default shard count: one for each core that is meant for shards, except the control core. A cgroup CPU
+/// quota can lower the count, but not below one.
+fn shards_by_default(cores: &Cores, host: &Host, usable: &[CoreId]) -> usize {
     let by_quota = match (host.quota, cores.pin) {
-        (Some(quota), None | Some(false)) => usable.min(quota as usize),
-        _ => usable,
+        (Some(quota), None | Some(false)) => usable.len().min(quota as usize),
+        _ => usable.len(),
     };
-    by_quota.saturating_sub(1).max(1)
+    by_quota.saturating_sub(1).min(host.topology.for_shards(usable).len()).max(1)
 }
 
 /// Checks the cores that the configuration names. Fails if a core does not exist, is outside the affinity mask, or

@@ -10,6 +10,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 
+use super::Topology;
 use super::cores::{CoreId, CorePlan, Host, parse_cores};
 
 /// Maximum size in bytes of a file in /proc or /sys. Larger files are ignored. In practice, these
@@ -72,12 +73,29 @@ impl Host {
             .map_or_else(|| allowed.clone(), |cores| cores.into_iter().collect());
         let quota = groups("cpu").iter().filter_map(|group| quota_in(group)).min();
         Self {
+            topology: topology_in(Path::new("/sys/devices/system"), &online),
             online,
             allowed,
             claimed: BTreeSet::new(),
             quota,
             hides_nodes: is_in_container(Path::new("/proc")),
         }
+    }
+}
+
+/// Reads the topology from the kernel's folder of system devices. What it does not say stays at the default.
+fn topology_in(system: &Path, online: &BTreeSet<CoreId>) -> Topology {
+    let cores =
+        |file: String| text(system.join(file)).and_then(|list| parse_cores(list.trim())).unwrap_or_default();
+    let first_of =
+        |core: CoreId| cores(format!("cpu/cpu{core}/topology/thread_siblings_list")).into_iter().min();
+    let of_node =
+        |CoreId(node)| cores(format!("node/node{node}/cpulist")).into_iter().map(move |core| (core, node));
+    Topology {
+        physical: online.iter().filter_map(|&core| Some((core, first_of(core)?))).collect(),
+        // NUMA nodes are listed like cores.
+        numa: cores("node/online".into()).into_iter().flat_map(of_node).collect(),
+        isolated: cores("cpu/isolated".into()).into_iter().collect(),
     }
 }
 
@@ -281,5 +299,23 @@ mod tests {
         assert!(Host::detect().0.claimed.contains(&core));
         claims.keep(&CorePlan { control: None, shards: vec![None], pinned: false, because: "" });
         assert!(claims.held.is_empty());
+    }
+
+    #[test]
+    fn the_topology_is_read_as_far_as_the_kernel_tells_it() {
+        let system = std::env::temp_dir().join(format!("highwater-topology-{}", std::process::id()));
+        for (file, list) in [
+            ("cpu/cpu2/topology/thread_siblings_list", "0,2\n"),
+            ("cpu/isolated", "\n"),
+            ("node/online", "0,4\n"),
+            ("node/node4/cpulist", "1-2\n"),
+        ] {
+            fs::create_dir_all(system.join(file).parent().unwrap()).unwrap();
+            fs::write(system.join(file), list).unwrap();
+        }
+        let Topology { physical, numa, isolated } = topology_in(&system, &Host::of(3).online);
+        fs::remove_dir_all(system).unwrap();
+        assert_eq!(physical, [(CoreId(2), CoreId(0))].into());
+        assert_eq!((numa, isolated.len()), ([(CoreId(1), 4), (CoreId(2), 4)].into(), 0));
     }
 }

@@ -35,6 +35,7 @@ mod render;
 mod secret;
 mod shape;
 mod text;
+mod topology;
 mod unexpanded;
 pub(crate) mod yaml;
 
@@ -52,6 +53,8 @@ pub use clients::{ClientSecurity, OAuth};
 pub use cores::CoreId;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use cores::{CoreError, CorePlan, Host};
+#[cfg(feature = "cli")]
+pub(crate) use cores::{parse_cores, show_cores};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use forming::can_be_told;
 use forming::{Contradictions, same_port};
@@ -77,9 +80,12 @@ pub use shape::HostPort;
 use shape::show_size;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use text::decode;
+#[doc(hidden)]
+pub use topology::Topology;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use yaml::FILE_BYTES_MAX;
 
+pub use crate::control::Reservation;
 use crate::metadata::image::Endpoint;
 use crate::metadata::placement::Placement;
 
@@ -375,6 +381,11 @@ pub struct Cores {
     pub spin: Option<Duration>,
     /// The runtime that drives each shard's thread.
     pub runtime: Runtime,
+    /// Whether hot partitions move to idle shards, and Kafka clients to their partitions. With `None` partitions stay
+    /// where they are in a program that has residents or protocols of its own.
+    pub balance: Option<bool>,
+    /// The shards that are kept for chosen topics or partitions.
+    pub reserved: Vec<Reservation>,
 }
 
 /// The runtime that drives a shard's thread.

@@ -21,6 +21,10 @@ const FILE_OVERHEAD_BYTES: u64 = 64 << 10;
 /// The extra files absorb the writes that arrive during a checkpoint.
 const SPARE_FILES_MORE: u64 = 2;
 
+/// What the two files of each shard's journal may take together before the files get smaller, in bytes.
+const EMPTY_JOURNALS_MAX: u64 = 1 << 30;
+const FITTED_FILE_MIN: u64 = 4 << 20;
+
 /// Limit on one shard's key map for compaction, in bytes. It holds 67 million keys. The node's memory plan usually
 /// allows less.
 const KEY_MAP_BYTES_MAX: usize = 2 << 30;
@@ -31,6 +35,21 @@ impl Storage {
     pub fn batch_bytes_max(&self) -> u32 {
         let by_file = self.journal_file_bytes.saturating_sub(FILE_OVERHEAD_BYTES);
         u32::try_from(by_file).map_or(BATCH_BYTES_LIMIT, |by_file| by_file.min(BATCH_BYTES_LIMIT))
+    }
+
+    /// Returns these settings with smaller journals, if theirs are the default and would take much of the disk.
+    /// [`Self::batch_bytes_max`] must still be taken from the original, because all nodes agree on it.
+    pub(crate) fn fitted(&self, shards: usize, disk_bytes: Option<u64>) -> Self {
+        let (default, mut fitted) = (Config::default().storage, self.clone());
+        let disk_bytes = disk_bytes.unwrap_or(u64::MAX);
+        if self.journal_file_bytes == default.journal_file_bytes {
+            let each = share(EMPTY_JOURNALS_MAX.min(disk_bytes / 16), 2 * shards);
+            fitted.journal_file_bytes = (1 << each.max(FITTED_FILE_MIN).ilog2()).min(self.journal_file_bytes);
+        }
+        if self.journal_bytes_max == default.journal_bytes_max {
+            fitted.journal_bytes_max = self.journal_bytes_max.min(disk_bytes / 4);
+        }
+        fitted
     }
 
     /// Returns the journal settings of one shard. `new_journal` is the id to use if the journal has to be created.
@@ -315,5 +334,18 @@ mod tests {
         let config = Config::default();
         assert_eq!(config.storage.tail_bytes_of_shard(4), 64 << 20);
         assert_eq!(config.storage.tail_bytes_of_shard(0), 256 << 20);
+    }
+
+    #[test]
+    fn journals_shrink_with_many_shards_and_with_a_small_disk_unless_their_size_is_set() {
+        let mut storage = Config::default().storage;
+        let mib = |storage: &Storage, shards, gib: u64| {
+            storage.fitted(shards, Some(gib << 30)).journal_file_bytes >> 20
+        };
+        assert_eq!([1, 8, 9, 64, 256].map(|shards| mib(&storage, shards, 1000)), [64, 64, 32, 8, 4]);
+        assert_eq!([1, 4].map(|shards| mib(&storage, shards, 1)), [32, 8]);
+        assert_eq!(storage.fitted(1, Some(4 << 30)).journal_bytes_max, 1 << 30);
+        storage.journal_file_bytes = 128 << 20;
+        assert_eq!(mib(&storage, 64, 1), 128);
     }
 }

@@ -9,6 +9,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::Reservation;
 use super::cores::CoreId;
 use super::yaml::{Node, Value};
 
@@ -479,6 +480,26 @@ impl Shape for HostPorts {
         // Hosts are quoted, because the bracket of an IPv6 address would open a list.
         let hosts: Vec<String> = value.iter().map(|host| quote(&host.to_string())).collect();
         format!("[{}]", hosts.join(", "))
+    }
+}
+
+/// The shards that are kept for chosen topics or partitions.
+pub struct Reserved;
+
+impl Shape for Reserved {
+    type Value = Vec<Reservation>;
+
+    fn expected(&self) -> String {
+        "a list of topics or partitions with their shards, such as [\"orders=2-3\", \"quotes:0=4\"]".into()
+    }
+
+    fn read(&self, raw: &Raw) -> Option<Vec<Reservation>> {
+        raw.items()?.iter().map(|item| item.parse().ok()).collect()
+    }
+
+    fn show(&self, value: &Vec<Reservation>) -> String {
+        let all: Vec<String> = value.iter().map(|one| quote(&one.to_string())).collect();
+        format!("[{}]", all.join(", "))
     }
 }
 

@@ -153,6 +153,7 @@ fn every_key_sets_its_own_field_and_no_other() {
         "bbr",
         "true",
         "[PLAIN]",
+        "[orders=1]",
         "RULE:^CN=(.*)$/$1/",
         "3",
     ];
@@ -191,7 +192,7 @@ fn an_unknown_key_names_its_line_and_the_nearest_key() {
     );
     assert_eq!(
         refused("cores: {quux: 1}\n"),
-        "highwater.yaml, line 1: unknown key `quux` in `cores`; known there: control, shards, shard_count, pin, spin_us, runtime"
+        "highwater.yaml, line 1: unknown key `quux` in `cores`; known there: control, shards, shard_count, pin, spin_us, runtime, balance, reserved"
     );
 }
 

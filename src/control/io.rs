@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_shards::handoff::Arrival;
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, Revision, ShardId};
 use highwater_shards::mail::{FromControl, ToControl};
 use highwater_shards::time::Instant;
@@ -39,6 +40,9 @@ pub struct TxnCallId(pub u64);
 /// Changes to the partition-to-shard mapping. Each pair holds a partition and its new shard, or `None` if this node no
 /// longer has the partition.
 pub type Placements = Vec<(PartitionId, Option<ShardId>)>;
+
+/// Changes to the notes of handoffs. `None` removes a partition's note.
+pub type Arrivals = Vec<(PartitionId, Option<Arrival>)>;
 
 /// An event that the driver passes to the control core.
 #[derive(Debug)]
@@ -149,6 +153,9 @@ pub enum Input {
         /// The other node's reply, or `NotAvailable` if no reply arrived.
         result: TxnResult,
     },
+    /// Moves this node's replica of a partition to another shard. The reply is an [`Output::Moved`].
+    #[doc(hidden)]
+    Move { id: LocalId, partition: PartitionId, to: ShardId },
     /// The node has to stop: it hands leadership over to other nodes, then stops all shards.
     /// [`Output::Stopped`] reports completion.
     Stop {
@@ -182,6 +189,12 @@ pub enum Output {
         /// Pairs of a partition and its new shard. The shard is `None` if this node no longer has the partition.
         changes: Vec<(PartitionId, Option<ShardId>)>,
     },
+    /// Like [`Output::Keep`], and stores the `arrivals` in the same write.
+    #[doc(hidden)]
+    KeepWithArrivals { id: KeepId, changes: Placements, arrivals: Arrivals },
+    /// Answers an [`Input::Move`]. An error says why the replica has stayed.
+    #[doc(hidden)]
+    Moved { id: LocalId, result: Result<(), String> },
     /// Request a lease from the Raft leader. If the lease is granted, the driver answers with [`Input::Leased`].
     /// Otherwise there is no answer.
     AskForLease {

@@ -6,6 +6,7 @@
 
 #![cfg_attr(not(internals), doc(hidden))]
 
+mod balancer;
 mod core;
 pub mod forming;
 mod io;
@@ -16,14 +17,20 @@ pub mod membership;
 mod plan;
 mod producer_ids;
 mod refill;
+mod reservations;
 mod review;
 mod shard_load;
 
 pub use self::core::{Control, ControlConfig, ControlStats};
+#[doc(hidden)]
+pub use self::io::Arrivals;
 pub use self::io::{
     ControlFatal, Input, KeepId, LeaseId, LocalId, Output, Placements, ProposalId, TxnCallId,
 };
 pub use self::limits::{ControlMemory, PARTITIONS_PER_REQUEST_MAX};
+pub use self::reservations::Reservation;
+#[doc(hidden)]
+pub use self::reservations::Reservations;
 #[doc(hidden)]
 pub use self::shard_load::ShardLoad;
 pub use highwater_gossip as swim;

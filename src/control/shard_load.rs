@@ -5,19 +5,26 @@
 //! fails. The choice does not depend on which node makes it, so nodes with the same partitions and the same number of
 //! shards give a partition the same shard number, and need few streams between them.
 //!
+//! In a larger cluster each node has other partitions. There a partition has a *favourite* shard that follows from the
+//! metadata alone, and gets it unless that shard is well above the average already.
+//!
 //! This module runs on the control core, and is pure and deterministic.
 
 use std::collections::BTreeMap;
 
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, ShardId};
 
+use crate::reservations::Reservations;
 use highwater_metadata::image::{Image, PartitionState, Topic};
 
 /// The preferred leader of a partition, or `None` if the metadata does not have the partition.
 type Leader = Option<NodeId>;
 
+/// Spreads neighbouring numbers over all 64 bits (Fibonacci hashing).
+const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
+
 /// How many partitions each shard of this node owns.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ShardLoad {
     owned: Vec<usize>,
     /// The same counts for the partitions of each preferred leader.
@@ -42,8 +49,7 @@ impl ShardLoad {
     /// preferred leader.
     pub fn recount(&mut self, partition: PartitionId, old: &Image, new: &Image) {
         if let Some(shard) = old.local_shard(partition) {
-            self.owned[usize::from(shard.0)] -= 1;
-            self.of_leader(leader_in(old, partition))[usize::from(shard.0)] -= 1;
+            self.remove(shard, leader_in(old, partition));
         }
         if let Some(shard) = new.local_shard(partition) {
             self.add(shard, leader_in(new, partition));
@@ -52,17 +58,109 @@ impl ShardLoad {
 
     /// Chooses a shard for each of the topic's partitions that has a replica on `node` and no shard yet.
     pub fn place(&mut self, topic: &Topic, node: NodeId, image: &Image) -> Vec<(PartitionId, ShardId)> {
-        let mut of_topic = Self::new(self.owned.len());
-        let mut homeless = Vec::new();
+        self.place_within(topic, (node, image), &Reservations::default(), |_| None)
+    }
+
+    /// Like [`Self::place`]. A partition for which `last` names a shard goes there.
+    pub(crate) fn place_within(
+        &mut self,
+        topic: &Topic,
+        (node, image): (NodeId, &Image),
+        reservations: &Reservations,
+        last: impl Fn(PartitionId) -> Option<ShardId>,
+    ) -> Vec<(PartitionId, ShardId)> {
+        let shards = self.owned.len();
+        let (mut of_topic, mut homeless, mut ranks) = (Self::new(shards), Vec::new(), BTreeMap::new());
         for (index, state) in (0..).map(PartitionIndex).zip(&topic.partitions) {
-            let id = topic.partition_id(index);
+            let (id, leader) = (topic.partition_id(index), leader_of(state));
+            // Each leader's partitions go round the shards, from a start of their own.
+            let start =
+                (topic.id.0 as u64 ^ u64::from(leader.unwrap_or_default().0)).wrapping_mul(SCATTER) >> 40;
+            let rank: &mut usize = ranks.entry(leader).or_insert(start as usize);
+            *rank += 1;
+            let favourite =
+                (state.replicas.len() > 1 && state.replicas.len() < image.nodes.len()).then_some(*rank);
             match image.local_shard(id) {
-                Some(shard) => of_topic.add(shard, leader_of(state)),
-                None if state.replicas.contains(&node) => homeless.push((id, leader_of(state))),
+                Some(shard) => of_topic.add(shard, leader),
+                None if state.replicas.contains(&node) => homeless.push((id, leader, favourite)),
                 None => {}
             }
         }
-        homeless.into_iter().map(|(id, leader)| (id, self.choose(&mut of_topic, leader))).collect()
+        let own = homeless.iter().filter(|(_, leader, _)| *leader == Some(node)).count();
+        let all = self.owned.iter().sum::<usize>() + homeless.len();
+        let led = self.of_leader(Some(node)).iter().sum::<usize>() + own;
+        // With few partitions there are few streams anyway, and each counts for the balance.
+        let most = |count: usize| if all < 2 * shards { 0 } else { (count * 5).div_ceil(4 * shards) };
+        let place = |(id, leader, favourite): (PartitionId, Leader, Option<usize>)| {
+            let allows = |shard: ShardId| reservations.allows(&topic.name, id.index, shard);
+            let has_room = |&at: &usize| {
+                self.owned[at] < most(all) && (leader != Some(node) || self.led(leader, at) < most(led))
+            };
+            let favourite = favourite.map(|rank| rank % shards).filter(has_room).map(shard_at);
+            let shard = last(id).or(favourite.filter(|&shard| allows(shard)));
+            let shard = shard.unwrap_or_else(|| self.emptiest(&of_topic, leader, allows));
+            of_topic.add(shard, leader);
+            self.add(shard, leader);
+            (id, shard)
+        };
+        homeless.into_iter().map(place).collect()
+    }
+
+    /// Returns the partitions that are where the `reservations` do not let them be, each with a better shard.
+    pub(crate) fn misplaced(
+        &self,
+        image: &Image,
+        reservations: &Reservations,
+    ) -> Vec<(PartitionId, ShardId)> {
+        let (mut after, none, mut moves) = (self.clone(), Self::new(self.owned.len()), Vec::new());
+        for (id, shard) in image.local_shards() {
+            let Some(topic) = image.topic_by_id(id.topic) else { continue };
+            let allows = |shard: ShardId| reservations.allows(&topic.name, id.index, shard);
+            if !allows(shard) {
+                let to = after.emptiest(&none, leader_in(image, id), allows);
+                after.add(to, leader_in(image, id));
+                moves.push((id, to));
+            }
+        }
+        moves
+    }
+
+    /// Returns the fewest moves after which the shards differ by one at most in the partitions that `node` prefers to
+    /// lead, and then in all, as far as the `reservations` allow.
+    pub fn evened(
+        image: &Image,
+        (node, shards): (NodeId, u16),
+        reservations: &Reservations,
+    ) -> Vec<(PartitionId, ShardId)> {
+        let (mut load, mut moves) = (Self::of(image, shards), BTreeMap::new());
+        for of_leaders in [true, false] {
+            let is_chosen =
+                |(id, _): &(PartitionId, ShardId)| (leader_in(image, *id) == Some(node)) == of_leaders;
+            let mut left: Vec<_> = image.local_shards().filter(is_chosen).collect();
+            let count =
+                |load: &Self, at: usize| if of_leaders { load.led(Some(node), at) } else { load.owned[at] };
+            // The fullest shards give first, so that no partition moves twice.
+            for level in (2..=(0..load.owned.len()).map(|at| count(&load, at)).max().unwrap_or(0)).rev() {
+                left.retain(|&(id, from)| {
+                    let (from, Some(topic)) = (usize::from(from.0), image.topic_by_id(id.topic)) else {
+                        return false;
+                    };
+                    if count(&load, from) < level {
+                        return true;
+                    }
+                    let allowed = (0..load.owned.len())
+                        .filter(|&at| reservations.allows(&topic.name, id.index, shard_at(at)));
+                    let to = allowed.min_by_key(|&at| (count(&load, at), load.owned[at]));
+                    if let Some(to) = to.filter(|&to| count(&load, to) + 1 < count(&load, from)) {
+                        load.remove(shard_at(from), leader_in(image, id));
+                        load.add(shard_at(to), leader_in(image, id));
+                        moves.insert(id, shard_at(to));
+                    }
+                    false
+                });
+            }
+        }
+        moves.into_iter().collect()
     }
 
     /// Chooses a shard for each of the sorted `partitions`, wherever they were before.
@@ -76,17 +174,29 @@ impl ShardLoad {
         dealt
     }
 
-    /// Picks the shard with the fewest partitions of this leader, first within the topic and then overall. Ties go to
-    /// the fewest partitions of any leader, in the same order, and then to the lowest shard id.
     fn choose(&mut self, topic: &mut Self, leader: Leader) -> ShardId {
-        let led = |load: &Self, shard: usize| load.by_leader.get(&leader).map_or(0, |counts| counts[shard]);
-        let least = (0..self.owned.len())
-            .min_by_key(|&shard| (led(topic, shard), led(self, shard), topic.owned[shard], self.owned[shard]))
-            .expect("a node has at least one shard");
-        let shard = ShardId(u16::try_from(least).expect("shards are counted in 16 bits"));
+        let shard = self.emptiest(topic, leader, |_| true);
         topic.add(shard, leader);
         self.add(shard, leader);
         shard
+    }
+
+    /// Picks the shard with the fewest partitions of this leader, first within the topic and then overall. Ties go to
+    /// the fewest partitions of any leader, in the same order, and then to the lowest shard id.
+    fn emptiest(&self, topic: &Self, leader: Leader, allows: impl Fn(ShardId) -> bool) -> ShardId {
+        let allowed = (0..self.owned.len()).filter(|&at| allows(shard_at(at)));
+        let key =
+            |&at: &usize| (topic.led(leader, at), self.led(leader, at), topic.owned[at], self.owned[at]);
+        shard_at(allowed.min_by_key(key).expect("reservations leave each partition a shard"))
+    }
+
+    fn led(&self, leader: Leader, at: usize) -> usize {
+        self.by_leader.get(&leader).map_or(0, |counts| counts[at])
+    }
+
+    fn remove(&mut self, shard: ShardId, leader: Leader) {
+        self.owned[usize::from(shard.0)] -= 1;
+        self.of_leader(leader)[usize::from(shard.0)] -= 1;
     }
 
     fn add(&mut self, shard: ShardId, leader: Leader) {
@@ -97,6 +207,10 @@ impl ShardLoad {
     fn of_leader(&mut self, leader: Leader) -> &mut [usize] {
         self.by_leader.entry(leader).or_insert_with(|| vec![0; self.owned.len()])
     }
+}
+
+fn shard_at(at: usize) -> ShardId {
+    ShardId(u16::try_from(at).expect("shards are counted in 16 bits"))
 }
 
 /// Returns the preferred leader, as it is once any reassignment is complete. The present leader would mislead, because a

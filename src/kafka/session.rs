@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use highwater_shards::front::{Certified, ClientCertificate, CloseReason, Cx, Front, Throttles};
+use highwater_shards::handoff::Packed;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::{FrontStats, LoginStats};
@@ -27,7 +28,9 @@ use highwater_shards::time::Instant;
 use super::api::{ApiKey, Head, name_of};
 use super::changes::{Changes, PendingChange, is_change};
 use super::fetch::Fetch;
+use super::fetch_state::Session as FetchSession;
 use super::gather::Gathering;
+use super::identity::clients::Identity;
 use super::messages::offsets::{DeleteRecordsRequest, ListOffsetsRequest, OffsetForLeaderEpochRequest};
 use super::messages::transactions::DescribeProducersRequest;
 use super::produce::Produce;
@@ -359,6 +362,27 @@ impl Front for Kafka {
         session.changes = Changes::default();
         session.waiting.clear();
         session.waiting_bytes = 0;
+    }
+
+    /// A client at a shard's own address has chosen that shard.
+    fn may_move(&self, conn: ConnId, session: &Session) -> bool {
+        let is_free = conn.listener() != ConnId::NODES && !self.config.is_to_shard(conn);
+        is_free && !session.closed && session.login.is_settled()
+    }
+
+    fn pack(&mut self, cx: &mut Cx<'_, Self>, session: Session) -> Packed {
+        Box::new((session, self.clients.take(cx.conn), self.fetch_sessions.take(cx)))
+    }
+
+    fn unpack(&mut self, cx: &mut Cx<'_, Self>, packed: Packed) -> Session {
+        let (session, identity, fetches) = *packed
+            .downcast::<(Session, Identity, Option<FetchSession>)>()
+            .expect("a session goes back to the protocol that packed it");
+        self.clients.put(cx.conn, identity);
+        if let Some(fetches) = fetches {
+            self.fetch_sessions.put(cx.conn, fetches, self.limits.session_partitions_max);
+        }
+        session
     }
 
     fn in_flight(&self, session: &Session) -> usize {

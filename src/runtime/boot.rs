@@ -25,13 +25,13 @@ use super::own_files::{self, OwnFiles, Remedy};
 use super::owner::Owner;
 #[cfg(feature = "metrics")]
 use super::page::{Local, Page};
-use super::reshard::reshard;
+use super::reshard::{Notes, reshard};
 use super::shards::{entropy, shard_setups};
 use super::{COMMANDS_MAX, Command, NodeError, listeners, reserve};
 use crate::config::{Config, CoreClaims, CorePlan, Host, Loaded, Memory, Mode, Runtime, memory_limit};
 use crate::control::forming::{ClusterId, Founders, Member};
 use crate::control::lease::Times;
-use crate::control::{Control, ControlConfig};
+use crate::control::{Control, ControlConfig, Reservations};
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::command::RegisterNode;
 use crate::metadata::image::{self, Capabilities, Endpoint, Image};
@@ -144,18 +144,20 @@ pub fn boot_with(
     }
     tracing::info!("memory: {memory}");
     let mut certificates = Certificates::load(config, protocols.len()).map_err(NodeError::Tls)?;
-    let data_dir = DataDir::hold(&config.storage.data_dir)?;
     let shard_count = u16::try_from(plan.shards.len()).expect("the plan is bounded by its keys");
+    let reservations =
+        Reservations::new(config.cores.reserved.clone(), shard_count).map_err(NodeError::Reserved)?;
+    let data_dir = DataDir::hold(&config.storage.data_dir)?;
     if let Err(error) = reserve::prepare(data_dir.path()) {
         tracing::warn!(%error, "cannot reserve disk space for a start on a full disk");
     }
     let OwnFiles { store: found, raft: raft::Opened { storage, mut image }, logs, rejoins } =
         own_files::open(config, &data_dir)?;
     let restored_at = own_files::restored_at(data_dir.path(), &image);
-    let (events_sender, events) = mpsc::unbounded_channel();
+    let (events_sender, mut events) = mpsc::unbounded_channel();
     // The channel needs no bound: the store sends one event for
     // each work item that it gets, and their number is bounded.
-    let opened = found.begin(storage.disk(), storage.is_new(), move |event| {
+    let mut opened = found.begin(storage.disk(), storage.is_new(), move |event| {
         let _ = events_sender.send(event);
     })?;
     if let Some(owner) = Owner::of(&opened.identity, logs) {
@@ -169,7 +171,9 @@ pub fn boot_with(
     }
     let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
     let logins = LoginSetup::read(config, commands.downgrade()).map_err(NodeError::Logins)?;
-    reshard(config, &data_dir, &mut image, shard_count)?;
+    let mut notes = Notes { arrivals: opened.arrivals, store: &mut opened.store, events: &mut events };
+    reshard(config, &data_dir, (&mut image, &mut notes), shard_count)?;
+    let arrivals = notes.arrivals;
     let admin = config.admin.addr.map(listen_admin).transpose()?;
     let peers = match config.cluster.mode {
         Mode::Standalone => None,
@@ -179,8 +183,8 @@ pub fn boot_with(
         Runtime::Uring => Executors::None,
         Runtime::Glommio => Executors::Glommio,
     });
-    let shards =
-        start_on(&executors, shard_setups(config, plan, &data_dir, &image, protocols)?)?.cancelled_on_drop();
+    let setups = shard_setups(config, plan, &data_dir, (&image, &arrivals), protocols)?;
+    let shards = start_on(&executors, setups)?.cancelled_on_drop();
     for (listener, tls) in certificates.news() {
         for link in &shards.links {
             let sent = link.hand_over(ToDriver::SetTls { listener, tls: Arc::clone(&tls) });
@@ -228,6 +232,8 @@ pub fn boot_with(
     )
     .with_producer_ids(u32::from_ne_bytes(entropy()?), restored_at)
     .with_memory(memory.of_control())
+    .with_arrivals(arrivals)
+    .with_reservations(reservations)
     .with_election_wait(config.cluster.replication.election_wait)
     .with_listeners(listeners::named(&bound))
     .with_offsets_retention(config.cluster.client_limits.offsets_retention)

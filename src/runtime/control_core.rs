@@ -4,10 +4,11 @@
 //! The loop has one thread with a tokio `current_thread` runtime. The metadata log flushes on a thread of its own, so
 //! that disk I/O never blocks this loop.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_shards::handoff::Handoff;
 use highwater_shards::ids::{ConnId, RegistrationEpoch, Revision, ShardId};
 use highwater_shards::mail::{FromControl, ToControl, Token};
 use highwater_shards::reactor::boot::Shards;
@@ -39,6 +40,9 @@ use crate::metadata::security::login::Verdict;
 use crate::raft;
 use crate::runtime::fronts::Fronts;
 use crate::store::{Identity, Store, StoreEvent};
+
+/// How many moves between shards are remembered for the admin page.
+const HANDOFFS_SHOWN: usize = 20;
 
 /// How long a clean stop waits for shards to flush and for clients to receive their responses.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
@@ -145,6 +149,8 @@ struct Loop {
     /// Queued messages for the group coordinator, in order. All other messages from shards take priority.
     for_groups: VecDeque<Input>,
     waiting: VecDeque<(LocalId, oneshot::Sender<Reply>)>,
+    movers: BTreeMap<LocalId, oneshot::Sender<Result<(), String>>>,
+    handoffs: VecDeque<(i64, Handoff)>,
     local_next: u64,
     asked: Vec<PendingSnapshot>,
     asked_next: u64,
@@ -173,6 +179,8 @@ impl Loop {
             backlog,
             for_groups: VecDeque::new(),
             waiting: VecDeque::new(),
+            movers: BTreeMap::new(),
+            handoffs: VecDeque::new(),
             local_next: 0,
             asked: Vec::new(),
             asked_next: 0,
@@ -353,11 +361,20 @@ impl Loop {
             match output {
                 Output::Propose { proposal, entry } => self.cluster.propose(proposal, &entry),
                 Output::Keep { id, changes } => self.core.store.keep(id, changes),
+                Output::KeepWithArrivals { id, changes, arrivals } => {
+                    self.core.store.keep_with_arrivals(id, changes, arrivals);
+                }
+                // The requester may be gone.
+                Output::Moved { id, result } => _ = self.movers.remove(&id).map(|asker| asker.send(result)),
                 Output::ToShard { shard, message } => {
-                    if let FromControl::Delta { view, .. } = &message
+                    if let FromControl::Delta { view, .. } | FromControl::Placed(_, view) = &message
                         && shard == ShardId(0)
                     {
                         self.core.images.send_replace(Arc::clone(view));
+                        if let FromControl::Placed(handoff, _) = message {
+                            self.handoffs.drain(..self.handoffs.len().saturating_sub(HANDOFFS_SHOWN - 1));
+                            self.handoffs.push_back((clock::wall_ms(), handoff));
+                        }
                     }
                     self.tell(shard, ToDriver::Control(message));
                 }
@@ -543,7 +560,7 @@ impl Loop {
             }
             Command::SetLimits { config, reply } => {
                 let shards = self.core.shards.links.len();
-                let limit = config.replication_of_shard(shards, 0).catch_up_bytes_per_second;
+                let limit = config.replication_of_shard(1, 0).catch_up_bytes_per_second;
                 for shard in (0..).map(ShardId).take(shards) {
                     self.tell(shard, ToDriver::Control(FromControl::CatchUpLimit(limit)));
                 }
@@ -558,6 +575,12 @@ impl Loop {
                     }
                 }
                 let _ = reply.send(is_ready);
+            }
+            Command::Handoffs { reply } => _ = reply.send(self.handoffs.iter().copied().collect()),
+            Command::Move { partition, to, reply } => {
+                self.local_next += 1;
+                self.movers.insert(LocalId(self.local_next), reply);
+                self.handle(Input::Move { id: LocalId(self.local_next), partition, to })?;
             }
             Command::ReloadSecrets { security, reply } => {
                 let _ = reply.send(self.cluster.reload_secrets(&security));

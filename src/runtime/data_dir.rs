@@ -109,6 +109,12 @@ impl DataDir {
         &self.path
     }
 
+    /// Returns the size of the file system, if it tells.
+    pub(crate) fn disk_bytes(&self) -> Option<u64> {
+        let disk = rustix::fs::statvfs(&self.path).ok()?;
+        Some(disk.f_blocks.saturating_mul(disk.f_frsize)).filter(|&bytes| bytes > 0)
+    }
+
     /// Returns the reason why no node may start from this directory, or `None` if a node may. For example, the
     /// directory may have turned out to be an outdated copy. The reason is stored in a file because a later start
     /// might not detect the problem again.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use highwater_shards::front::{Act, Certified, ClientCertificate, Cx, Front, Throttles};
+use highwater_shards::handoff::Packed;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::{FrontStats, LoginStats};
@@ -58,6 +59,8 @@ trait Own {
     );
     fn on_view(&mut self, now: Instant, view: &Arc<Image>);
     fn on_lease(&mut self, until: Instant);
+    fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId);
+    fn is_handing_over(&self) -> bool;
     fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any>;
     fn on_frame(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes);
     fn on_answer(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, answer: Answer);
@@ -102,6 +105,14 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
 
     fn on_lease(&mut self, until: Instant) {
         self.front.on_lease(until);
+    }
+
+    fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId) {
+        self.front.on_moved(partition, from, to);
+    }
+
+    fn is_handing_over(&self) -> bool {
+        self.front.is_handing_over()
     }
 
     fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any> {
@@ -279,6 +290,27 @@ impl Front for Fronts {
             Session::Kafka(session) => self.kafka.in_flight(session),
             Session::Own(own, session) => self.own[*own].in_flight(&**session),
         }
+    }
+
+    fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId) {
+        self.own.iter_mut().for_each(|own| own.on_moved(partition, from, to));
+    }
+
+    fn is_handing_over(&self) -> bool {
+        self.own.iter().any(|own| own.is_handing_over())
+    }
+
+    fn may_move(&self, conn: ConnId, session: &Session) -> bool {
+        matches!(session, Session::Kafka(session) if self.kafka.may_move(conn, session))
+    }
+
+    fn pack(&mut self, cx: &mut Cx<'_, Self>, session: Session) -> Packed {
+        let Session::Kafka(session) = session else { unreachable!("only Kafka's sessions may move") };
+        call(cx, &mut self.kafka_acts, |cx| self.kafka.pack(cx, session))
+    }
+
+    fn unpack(&mut self, cx: &mut Cx<'_, Self>, packed: Packed) -> Session {
+        Session::Kafka(call(cx, &mut self.kafka_acts, |cx| self.kafka.unpack(cx, packed)))
     }
 
     fn is_raw(&self, listener: u8) -> bool {

@@ -86,6 +86,17 @@ pub enum Command {
         /// Receives `false` if the node is not ready, and did nothing. Otherwise each later snapshot shows the effect.
         reply: oneshot::Sender<bool>,
     },
+    /// Moves this node's replica of a partition to another shard.
+    #[doc(hidden)]
+    Move {
+        partition: highwater_shards::ids::PartitionId,
+        to: ShardId,
+        /// Receives the reason if the replica has stayed.
+        reply: oneshot::Sender<Result<(), String>>,
+    },
+    /// Asks for the latest moves between shards, oldest first, each with its time in ms since 1970.
+    #[doc(hidden)]
+    Handoffs { reply: oneshot::Sender<Vec<(i64, highwater_shards::handoff::Handoff)>> },
     /// Reads the cluster's secrets again, and uses them from now on.
     ReloadSecrets {
         /// The settings that say where to read the secrets from.
@@ -211,6 +222,9 @@ pub enum NodeError {
         /// The number of other nodes in the cluster.
         others: usize,
     },
+    /// `cores.reserved` does not fit the node's shards.
+    #[error("{0}")]
+    Reserved(String),
     /// The memory limit is too low for the configuration.
     #[error("{0}")]
     Memory(String),
@@ -282,6 +296,7 @@ impl NodeError {
             | Self::Peers { .. }
             | Self::Gossip { .. }
             | Self::Memory(_)
+            | Self::Reserved(_)
             | Self::Resources(_) => ExitStatus::Environment,
             Self::Store(
                 StoreError::OtherNode { .. } | StoreError::OtherCluster { .. } | StoreError::OtherLog { .. },

@@ -6,7 +6,8 @@
 //! 2. Stop them cleanly, which moves all journaled records into the segment files.
 //! 3. Check that each shard's checkpoint records a clean stop.
 //! 4. Divide the partition logs listed in these checkpoints among the new shards.
-//! 5. Write a checkpoint for each new shard, in a separate folder:
+//! 5. Remove the notes of handoffs, which speak of the old shards.
+//! 6. Write a checkpoint for each new shard, in a separate folder:
 //!
 //! ```text
 //! resharding/journal-<shard>/checkpoint    incomplete, removed by the next start
@@ -26,6 +27,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
+use highwater_shards::handoff::Arrival;
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::Lsn;
 use highwater_shards::log::checkpoint::{Checkpoint, Damage, Encoder, LogState, Resume};
@@ -33,14 +35,17 @@ use highwater_shards::log::disk::FileNo;
 use highwater_shards::log::journal::LogPosition;
 use highwater_shards::mail::{FromControl, ToControl};
 use highwater_shards::reactor::boot::{Shards, start};
+use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::NodeError;
 use super::data_dir::DataDir;
 use super::shards::{check_exit, entropy, shard_setups};
 use crate::config::{Config, CorePlan};
-use crate::control::ShardLoad;
+use crate::control::{Input, KeepId, ShardLoad};
+use crate::handle::block_on;
 use crate::metadata::image::Image;
 use crate::runtime::fronts::Fronts;
+use crate::store::{Store, StoreEvent};
 
 type Damaged = BTreeMap<PartitionId, Damage>;
 
@@ -54,6 +59,28 @@ const LOOK_AGAIN: Duration = Duration::from_millis(1);
 /// records to segments.
 const STOP_DEADLINE: Duration = Duration::from_secs(3600);
 
+/// The notes of handoffs, and the store that has them.
+pub(super) struct Notes<'a> {
+    pub arrivals: Vec<(PartitionId, Arrival)>,
+    pub store: &'a mut Store,
+    pub events: &'a mut UnboundedReceiver<StoreEvent>,
+}
+
+impl Notes<'_> {
+    fn forget(&mut self) -> Result<(), NodeError> {
+        if self.arrivals.is_empty() {
+            return Ok(());
+        }
+        let removals = self.arrivals.drain(..).map(|(partition, _)| (partition, None)).collect();
+        self.store.keep_with_arrivals(KeepId(0), Vec::new(), removals);
+        match block_on(self.events.recv()) {
+            Some(StoreEvent::Input(Input::Kept { .. })) => Ok(()),
+            Some(StoreEvent::Failed(error)) => Err(error.into()),
+            _ => Err(NodeError::Reshard("no space is left to write `metadata.redb`".into())),
+        }
+    }
+}
+
 /// Converts the data directory to the shard count `shards`, if it was written with a different count. `image` is the
 /// cluster metadata, which maps each log to its shard. A conversion clears that mapping, so that partitions without
 /// records are spread anew too. The control core restores the rest from what the shards recover.
@@ -64,7 +91,7 @@ const STOP_DEADLINE: Duration = Duration::from_secs(3600);
 pub(super) fn reshard(
     config: &Config,
     data_dir: &DataDir,
-    image: &mut Image,
+    (image, notes): (&mut Image, &mut Notes<'_>),
     shards: u16,
 ) -> Result<(), NodeError> {
     let root = data_dir.path();
@@ -87,11 +114,12 @@ pub(super) fn reshard(
     );
     let plan =
         CorePlan { control: None, shards: vec![None; usize::from(before)], pinned: false, because: "" };
-    let mut setups = shard_setups(config, &plan, data_dir, image, &[])?;
+    let mut setups = shard_setups(config, &plan, data_dir, (image, &notes.arrivals), &[])?;
     setups.iter_mut().for_each(|setup| setup.listen.clear());
     stop_in_order(start(setups)?)?;
     let (logs, damaged) = collect(data_dir, before)?;
     let count = logs.len();
+    notes.forget()?;
     write(&root.join(MAKING), deal(logs, image, shards), &damaged).map_err(failed)?;
     fs::rename(root.join(MAKING), root.join(MADE)).and_then(|()| sync(root)).map_err(failed)?;
     put_in_place(root, data_dir).map_err(failed)?;

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use std::sync::Arc;
 
-use highwater_shards::ids::ShardId;
+use highwater_shards::budgets::Budgets;
+use highwater_shards::handoff::{Arrival, Homes};
+use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::storage::{Owned, StorageConfig};
 use highwater_shards::reactor::boot::{Listen, ShardExit, ShardSetup};
 use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
@@ -28,12 +30,25 @@ pub(super) fn shard_setups(
     config: &Config,
     plan: &CorePlan,
     data_dir: &DataDir,
-    image: &Image,
+    (image, arrivals): (&Image, &[(PartitionId, Arrival)]),
     protocols: &[Protocol],
 ) -> Result<Vec<ShardSetup<Shard<Fronts>>>, NodeError> {
     let count = plan.shards.len();
     let memory = Memory::plan(config, memory_limit(), count);
+    let budgets = budgets(config, count, data_dir.disk_bytes());
     let config = &memory.bound(config);
+    let fitted = config.storage.fitted(count, data_dir.disk_bytes());
+    let (file, most) = (fitted.journal_file_bytes, fitted.journal_bytes_max_of_shard(count));
+    tracing::info!(
+        "journals: {} MiB of disk at once, in files of {} MiB, and up to {} MiB under load",
+        (2 * file * count as u64) >> 20,
+        file >> 20,
+        (most * count as u64) >> 20
+    );
+    let homes = Arc::new(Homes::new(image.local_shards().collect(), arrivals.iter().cloned().collect()));
+    // A program's own code on the cores may count on partitions staying where they are.
+    let moves_partitions = count > 1 && config.cores.balance.unwrap_or(protocols.is_empty());
+    let moves_clients = count > 1 && config.cores.balance != Some(false);
     let kafka = &config.kafka;
     let bounded = |bytes: u64| u32::try_from(bytes).unwrap_or(u32::MAX);
     let link = LinkConfig {
@@ -74,8 +89,12 @@ pub(super) fn shard_setups(
     let mut setups = Vec::with_capacity(count);
     for ((number, core), owned) in (0..).zip(&plan.shards).zip(owned) {
         let shard = ShardId(number);
-        let mut storage = config.storage.of_shard(shard, count, u64::from_ne_bytes(entropy()?));
+        let mut storage = fitted.of_shard(shard, count, u64::from_ne_bytes(entropy()?));
+        storage.journal.batch_bytes_max = config.storage.batch_bytes_max() as usize;
+        storage.unmoved_bytes_max = storage.unmoved_bytes_max.max(2 * storage.journal.batch_bytes_max as u64);
         memory.bound_storage(&mut storage);
+        // The shards hold each other to the node's rates.
+        storage.compaction_bytes_per_second = config.storage.compaction_bytes_per_second_of_shard(1);
         let shard_config = ShardConfig {
             node: config.cluster.node_id,
             shard,
@@ -83,9 +102,10 @@ pub(super) fn shard_setups(
             unsent_bytes_max: usize::try_from(kafka.unsent_bytes_max).unwrap_or(usize::MAX),
             in_flight_max: IN_FLIGHT_MAX,
             remote_ops_max: REMOTE_OPS_MAX,
-            replication: config.replication_of_shard(count, u64::from_ne_bytes(entropy()?)),
+            replication: config.replication_of_shard(1, u64::from_ne_bytes(entropy()?)),
         };
-        let (front, own) = (front.clone(), protocols.to_vec());
+        let (front, own, homes, budgets) =
+            (front.clone(), protocols.to_vec(), Arc::clone(&homes), budgets.clone());
         let mut listen = listeners::of_shard(config, number);
         let for_kafka = u8::try_from(listen.len()).expect("the keys allow few listeners");
         listen.extend(own.iter().filter_map(|protocol| protocol.address).map(Listen::Shared));
@@ -102,7 +122,10 @@ pub(super) fn shard_setups(
             make: Box::new(move || {
                 let fronts =
                     Fronts::new(Kafka::new(front).within(memory.of_requests()), for_kafka, &own, shard);
-                Shard::new(shard_config, fronts)
+                let shard = Shard::new(shard_config, fronts);
+                if count > 1 { shard.with_budgets(&budgets) } else { shard }
+                    .with_homes(homes)
+                    .with_moves(moves_partitions, moves_clients)
                     .with_producer_expiry(producer_expiry)
                     .with_repair(scrub_interval)
                     .with_fairness(fairness)
@@ -112,6 +135,13 @@ pub(super) fn shard_setups(
         });
     }
     Ok(setups)
+}
+
+fn budgets(config: &Config, shards: usize, disk_bytes: Option<u64>) -> Budgets {
+    let memory = Memory::plan(config, memory_limit(), 1);
+    let mut whole = memory.bound(config).storage.fitted(shards, disk_bytes).of_shard(ShardId(0), 1, 0);
+    memory.bound_storage(&mut whole);
+    Budgets::new(u16::try_from(shards).expect("the plan is bounded by its keys"), whole)
 }
 
 /// Returns an error unless the shard stopped cleanly.

@@ -5,16 +5,20 @@
 //! | `format` | () | the version of this layout |
 //! | `bodies` | `identity` | the node's `Identity`, with a checksummed header (see `metadata::envelope`) |
 //! | `placement` | topic id and partition index, big endian | shard |
+//! | `handoffs`, which may be missing | the same | the fields of an `Arrival` |
 //!
 //! Every commit is flushed before it returns. Opening the database checks the checksum of every page.
 
+use bytes::Bytes;
+use highwater_shards::handoff::{Arrival, Position};
 use highwater_shards::ids::{PartitionId, PartitionIndex, ShardId, TopicId};
+use highwater_shards::log::Lsn;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::begin_write;
 use super::error::Failure;
 use super::identity::{IDENTITY, Identity};
-use crate::control::Placements;
+use crate::control::{Arrivals, Placements};
 use crate::metadata::envelope;
 
 /// Version of the store's layout on disk. Version 1 also held the metadata log.
@@ -23,6 +27,10 @@ pub(super) const FORMAT: u32 = 2;
 const FORMAT_TABLE: TableDefinition<'_, (), u32> = TableDefinition::new("format");
 const BODIES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("bodies");
 const PLACEMENT: TableDefinition<'_, [u8; 20], u16> = TableDefinition::new("placement");
+const HANDOFFS: TableDefinition<'_, [u8; 20], Note<'_>> = TableDefinition::new("handoffs");
+
+/// The shard, its journal's id, a chunk and an entry, the former shard, and the log's state.
+type Note<'a> = (u16, u64, u64, u32, Option<u16>, Option<&'a [u8]>);
 
 const IDENTITY_KEY: &str = "identity";
 
@@ -99,12 +107,48 @@ impl Db {
         Ok(placements)
     }
 
-    /// Stores changes of the partition-to-shard mapping, durably and atomically.
-    pub fn write<'a>(&self, changes: impl Iterator<Item = &'a Placements>) -> Result<(), Failure> {
+    pub fn arrivals(&self) -> Result<Vec<(PartitionId, Arrival)>, Failure> {
+        let table = match self.database().begin_read()?.open_table(HANDOFFS) {
+            Err(redb::TableError::TableDoesNotExist(_)) => return Ok(Vec::new()),
+            table => table?,
+        };
+        let mut arrivals = Vec::new();
+        for row in table.iter()? {
+            let (partition, note) = row?;
+            let (shard, journal, chunk, entry, from, state) = note.value();
+            let mut arrival = Arrival::new(ShardId(shard), Position::new(journal, Lsn { chunk, entry }));
+            (arrival.from, arrival.state) = (from.map(ShardId), state.map(Bytes::copy_from_slice));
+            arrivals.push((partition_of(partition.value()), arrival));
+        }
+        Ok(arrivals)
+    }
+
+    /// Stores changes of the partition-to-shard mapping and of the notes of handoffs, durably and atomically.
+    pub fn write<'a>(
+        &self,
+        all: impl Iterator<Item = (&'a Placements, &'a Arrivals)>,
+    ) -> Result<(), Failure> {
         let txn = begin_write(self.database())?;
-        {
+        for (changes, arrivals) in all {
+            for (partition, arrival) in arrivals {
+                let mut notes = txn.open_table(HANDOFFS)?;
+                match arrival {
+                    Some(Arrival { shard, since: Position { journal, lsn, .. }, from, state, .. }) => {
+                        let note = (
+                            shard.0,
+                            *journal,
+                            lsn.chunk,
+                            lsn.entry,
+                            from.map(|from| from.0),
+                            state.as_deref(),
+                        );
+                        notes.insert(key_of(*partition), note)?
+                    }
+                    None => notes.remove(key_of(*partition))?,
+                };
+            }
             let mut placement = txn.open_table(PLACEMENT)?;
-            for (partition, shard) in changes.flatten() {
+            for (partition, shard) in changes {
                 match shard {
                     Some(shard) => placement.insert(key_of(*partition), shard.0)?,
                     None => placement.remove(key_of(*partition))?,

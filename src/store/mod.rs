@@ -12,6 +12,7 @@
 //! |---|---|---|
 //! | data directory as a whole | 1 | 4281d30 |
 //! | `metadata.redb` | 2 | 4281d30 |
+//! | notes of handoffs in `metadata.redb`, which may be missing | 1 | HANDOFFCOMMIT |
 //! | `raft/log.redb` | 2 | 4281d30 |
 //! | write-ahead files (`*-ahead`), `raft/log.journal`, `gossip-keys` | 1 | 4281d30 |
 //! | `raft/log.mark`, which may be missing | 1 | 3b82dd9 |
@@ -110,6 +111,9 @@ pub struct Opened {
     pub identity: Identity,
     /// The shard on which each partition of the node is placed.
     pub placements: Vec<(PartitionId, ShardId)>,
+    /// The notes of the partitions that have changed shards.
+    #[doc(hidden)]
+    pub arrivals: Vec<(PartitionId, highwater_shards::handoff::Arrival)>,
     /// The handle for further writes.
     pub store: Store,
 }

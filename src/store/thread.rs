@@ -17,7 +17,7 @@ use super::folder::{Directory, Folder as _};
 use super::identity::{Identity, cluster_id};
 use super::{FILE_NAME, Opened, StoreConfig, file_in};
 use crate::control::forming::Founders;
-use crate::control::{Input, KeepId, Placements};
+use crate::control::{Arrivals, Input, KeepId, Placements};
 use crate::metadata::image::DiskId;
 use crate::metadata::image::Incarnation;
 
@@ -42,7 +42,7 @@ pub enum StoreEvent {
 
 #[derive(Debug)]
 enum Work {
-    Placements { id: KeepId, changes: Placements },
+    Placements { id: KeepId, changes: Placements, arrivals: Arrivals },
     Cluster(Box<Identity>),
 }
 
@@ -150,20 +150,25 @@ impl Found {
         };
         self.db.write_identity(&identity).map_err(at)?;
         let placements = self.db.placements().map_err(at)?;
+        let arrivals = self.db.arrivals().map_err(at)?;
         let (work, inbox) = sync_channel(WORK_MAX);
         let writer =
             Writer { db: self.db, opener: self.opener, file: file.clone(), events: Box::new(events) };
         let thread = std::thread::Builder::new().name("hw-store".into()).spawn(move || writer.run(&inbox));
         let thread = thread.map_err(|error| io_error(&file, &error))?;
         let store = Store { work: Some(work), thread: Some(thread) };
-        Ok(Opened { identity, placements, store })
+        Ok(Opened { identity, placements, arrivals, store })
     }
 }
 
 impl Store {
     /// Stores changes of the partition-to-shard mapping, durably and atomically. Exactly one event reports the result.
     pub fn keep(&mut self, id: KeepId, changes: Placements) {
-        self.send(Work::Placements { id, changes });
+        self.keep_with_arrivals(id, changes, Vec::new());
+    }
+
+    pub(crate) fn keep_with_arrivals(&mut self, id: KeepId, changes: Placements, arrivals: Arrivals) {
+        self.send(Work::Placements { id, changes, arrivals });
     }
 
     /// Queues a write of the node's identity, which includes the cluster id and the clean shutdown marker.
@@ -230,7 +235,7 @@ impl Writer {
         let (mut placements, mut clusters) = (Vec::new(), Vec::new());
         for work in batch {
             match work {
-                Work::Placements { id, changes } => placements.push((id, changes)),
+                Work::Placements { id, changes, arrivals } => placements.push((id, (changes, arrivals))),
                 Work::Cluster(identity) => clusters.push(identity),
             }
         }
@@ -240,7 +245,7 @@ impl Writer {
         if placements.is_empty() {
             return Ok(());
         }
-        let changes = placements.iter().map(|(_, changes)| changes);
+        let changes = placements.iter().map(|(_, (changes, arrivals))| (changes, arrivals));
         match self.db.write(changes).map_err(|failure| failure.at(&self.file)) {
             Ok(()) => {
                 placements

@@ -9,9 +9,10 @@ use bytes::Bytes;
 use highwater_shards::batch::{BatchBuilder, HEADER_BYTES, OUTSIDE_CRC_BYTES};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex, ShardId, TopicId};
 use highwater_shards::log::checkpoint::Resume;
-use highwater_shards::log::disk::{DiskEvent, DiskOp, FileName, FileNo, SECTOR};
+use highwater_shards::log::disk::{FileName, FileNo, SECTOR};
 use highwater_shards::log::inspect::JournalFile;
 use highwater_shards::log::journal::{Journal, JournalConfig, JournalEvent, JournalStart, OnDamage, Urgency};
+use highwater_shards::log::test_disk::{Files, carry_out};
 use highwater_shards::log::{FatalReason, Lsn, Mark, Note};
 use highwater_shards::time::Instant;
 use highwater_sim::rng::Rng;
@@ -40,8 +41,6 @@ fn config(journal: u64, on_damage: OnDamage) -> JournalConfig {
     }
 }
 
-type Files = BTreeMap<FileNo, Vec<u8>>;
-
 /// An entry that was replayed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Entry {
@@ -61,43 +60,6 @@ impl Entry {
         let (Self::Batch { partition, .. } | Self::Note { partition, .. } | Self::Mark { partition, .. }) =
             self;
         *partition
-    }
-}
-
-/// Carries out one disk operation on `files`, which are in memory, and returns its result.
-fn carry_out(files: &mut Files, op: DiskOp) -> DiskEvent {
-    match op {
-        DiskOp::List { op } => {
-            let list = files.iter().map(|(&no, bytes)| (no, bytes.len() as u64)).collect();
-            DiskEvent::Listed { op, result: Ok(list) }
-        }
-        DiskOp::Prepare { op, file, size } | DiskOp::Allocate { op, file, size } => {
-            files.insert(file, vec![0; size as usize]);
-            DiskEvent::Prepared { op, result: Ok(()) }
-        }
-        DiskOp::Recycle { op, from, to } => {
-            let bytes = files.remove(&from).expect("recycled files are there");
-            files.insert(to, bytes);
-            DiskEvent::Prepared { op, result: Ok(()) }
-        }
-        DiskOp::Write { op, file, position, parts, .. } => {
-            let new = parts.concat();
-            let bytes = files.get_mut(&file).expect("written files are there");
-            bytes[position as usize..position as usize + new.len()].copy_from_slice(&new);
-            DiskEvent::Written { op, result: Ok(()) }
-        }
-        DiskOp::Sync { op, .. } => DiskEvent::Synced { op, result: Ok(()) },
-        DiskOp::Remove { op, file: FileName::Journal(file) } => {
-            files.remove(&file);
-            DiskEvent::Done { op, result: Ok(()) }
-        }
-        DiskOp::Read { op, file: FileName::Journal(file), position, len } => {
-            let bytes = &files[&file];
-            let from = bytes.len().min(position as usize);
-            let upto = bytes.len().min(from + len as usize);
-            DiskEvent::Read { op, result: Ok(Bytes::copy_from_slice(&bytes[from..upto])) }
-        }
-        other => panic!("not an operation of a journal: {other:?}"),
     }
 }
 
@@ -161,7 +123,10 @@ fn make(id: u64, lives: u64, appends: u64, released: bool, marked: bool) -> Vec<
         }
     }
     // The corpus stores the files without their numbers, so the numbers must be consecutive.
-    let numbers: Vec<u64> = files.keys().map(|no| no.0).collect();
+    let numbers: Vec<u64> = files
+        .keys()
+        .map(|name| if let FileName::Journal(no) = name { no.0 } else { panic!("{name}") })
+        .collect();
     assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{numbers:?}");
     let mut all = files.into_values().collect::<Vec<_>>().concat();
     let used = all.iter().rposition(|&byte| byte != 0).map_or(0, |at| at + 1);
@@ -175,7 +140,7 @@ fn split(first: u64, bytes: &[u8]) -> Files {
     for (number, piece) in (first..).zip(bytes.chunks(FILE_BYTES)) {
         let mut piece = piece.to_vec();
         piece.resize(FILE_BYTES, 0);
-        files.insert(FileNo(number), piece);
+        files.insert(FileName::Journal(FileNo(number)), piece);
     }
     files
 }

@@ -16,6 +16,7 @@ mod bulk;
 mod capture;
 mod clocks;
 mod cluster;
+mod cores;
 mod damage;
 mod disk;
 mod embedded;

@@ -12,7 +12,7 @@ const WIDE: usize = 45;
 const NARROW: usize = 18;
 
 /// Returns a gauge's value for each shard of a node.
-fn by_shard(home: &Home, gauge: &str) -> Vec<usize> {
+pub fn by_shard(home: &Home, gauge: &str) -> Vec<usize> {
     let (_, metrics) = http_get(home.admin, "/metrics").unwrap();
     let prefix = format!("highwater_{gauge}{{shard=");
     let samples = metrics.lines().filter(|line| line.starts_with(&prefix));

@@ -54,6 +54,8 @@ pub struct Config {
     pub down: [Range<Duration>; 3],
     /// Interval at which a random node hands over all its leaderships; `None` for runs in which this does not happen.
     pub relieve_every: Option<Range<Duration>>,
+    /// Interval at which a replica is asked to move to another shard of its node.
+    pub handoff_every: Option<Range<Duration>>,
     /// Whether faults are injected in bursts of three to five different kinds, instead of one at a time.
     pub storm: bool,
     pub disk: DiskConfig,
@@ -168,6 +170,7 @@ impl Config {
             fault_lasts: us(100)..ms(30),
             down: [ms(1)..ms(3), ms(1)..ms(10), ms(1)..ms(10)],
             relieve_every: None,
+            handoff_every: None,
             storm: false,
             disk: DiskConfig {
                 write: us(20 * speed)..us(150 * speed),

@@ -140,6 +140,7 @@ impl<W: Wire> Plane<W> for ScriptedControl {
             ToControl::Stats { .. }
             | ToControl::AlterIsr { .. }
             | ToControl::HandOver(_)
+            | ToControl::Handoff(_)
             | ToControl::Answer { .. }
             | ToControl::Verify(_)
             | ToControl::Dial { .. } => {}

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use highwater_shards::front::Front;
+use highwater_shards::handoff::Homes;
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
 use highwater_shards::mail::{Assignment, FromControl, ToControl};
 use highwater_shards::time::Instant;
@@ -52,6 +53,11 @@ pub trait Plane<W: Wire>: Sized + 'static {
     ///
     /// The control plane need not poll the node's shards: each shard reports when it has finished recovery.
     fn start(&mut self, node: usize, cx: &mut Cx<'_, W, Self>) -> Verdict;
+
+    /// Returns what the node's database says of its partitions, if they can change shards.
+    fn homes(&self, _: usize) -> Option<Homes> {
+        None
+    }
 
     /// Ends the control plane of a node that went down.
     fn down(&mut self, node: usize);

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use highwater_shards::front::Front;
+use highwater_shards::handoff::{Handoff, Mail, Report};
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::disk::{DiskEvent, DiskOp, FileName, SegmentName};
 use highwater_shards::mail::{Answer, FromControl, Op, ShardMail, ToControl};
@@ -208,6 +209,8 @@ impl Trace {
                 self.partition(*partition);
                 self.text(&format!("isr refused at {partition_epoch}: {refusal:?}"));
             }
+            FromControl::Handoff(handoff, order) => self.handoff(&format!("{order:?}"), handoff),
+            FromControl::Placed(handoff, _) => self.handoff("placed", handoff),
             FromControl::Repair(directive) => self.text(&format!("{directive:?}")),
             FromControl::CatchUpLimit(limit) => self.word("catch-up limit", limit.as_slice()),
             FromControl::Lease { until } => self.word("lease until", &[until.as_nanos()]),
@@ -222,6 +225,12 @@ impl Trace {
         }
     }
 
+    fn handoff(&mut self, step: &str, handoff: &Handoff) {
+        self.text(step);
+        self.word("handoff", &[handoff.number, handoff.from.0.into(), handoff.to.0.into()]);
+        self.partition(handoff.partition);
+    }
+
     fn told_control<Q: std::fmt::Debug>(&mut self, m: &ToControl<Q>) {
         match m {
             ToControl::Recovered { partitions } => {
@@ -233,6 +242,8 @@ impl Trace {
                 self.word("request", &[conn.0, token.0]);
                 self.text(&format!("{request:?}"));
             }
+            ToControl::Handoff(Report::Sealed(number, _)) => self.word("sealed", &[*number]),
+            ToControl::Handoff(report) => self.text(&format!("{report:?}")),
             ToControl::HandOver(handovers) => self.text(&format!("{handovers:?}")),
             ToControl::AlterIsr { changes } => self.text(&format!("alter {changes:?}")),
             ToControl::Answer { number, answer } => {
@@ -294,6 +305,8 @@ impl Trace {
                 self.partition(*partition);
                 self.op(op);
             }
+            ShardMail::Handoff(Mail::Replica(handoff, _)) => self.handoff("replica", handoff),
+            ShardMail::Handoff(mail) => self.text(&format!("{mail:?}")),
             ShardMail::Answer { conn, token, answer } => {
                 self.word("answer", &[conn.0, token.0]);
                 self.answer(answer);

@@ -16,6 +16,7 @@
 //! | checkpoint that names an adopted segment | 3 | 100c05a |
 //! | checkpoint of a shard with transactions | 4 | 756eed4 |
 //! | checkpoint that names damage | 5 | 202bc83 |
+//! | checkpoint that names a partition which has left the shard | 6 | HANDOFFCOMMIT |
 //! | segment | 1 | 4281d30 |
 //! | adopted segment and its layout | 1 | 100c05a |
 
@@ -30,6 +31,8 @@ pub mod reader;
 mod repair;
 pub mod segment;
 pub mod storage;
+#[doc(hidden)]
+pub mod test_disk;
 
 pub use compaction as cleaner;
 pub use journal::inspect;

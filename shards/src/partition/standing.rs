@@ -72,6 +72,12 @@ impl Partition {
         }
     }
 
+    /// Whether this replica waits for its shard's journal, which no other shard could report on.
+    pub(crate) fn awaits_journal(&self) -> bool {
+        self.ends.flushed < self.ends.log
+            || self.leader().is_ok_and(|leader| matches!(leader.join, Join::Flushing(_)))
+    }
+
     /// Returns the offset at which this leader's epoch begins.
     pub(crate) fn epoch_start(&self) -> Option<Offset> {
         self.leader().ok().map(|leader| leader.epoch_start)

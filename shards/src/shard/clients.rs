@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::handoffs::relayed;
+use super::movers::Pull;
 use super::{CONTROL, ClientInput, Output, Shard, Stop, Timer};
 use crate::front::{Act, Certified, CloseReason, Cx, Front};
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
@@ -19,7 +21,7 @@ use crate::time::Instant;
 const EARLY_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Clients<F: Front> {
-    by_id: Map<ConnId, Client<F>>,
+    pub by_id: Map<ConnId, Client<F>>,
     /// Total number of response bytes not yet sent, over all clients.
     unsent_bytes: usize,
     closed: BTreeMap<CloseReason, u64>,
@@ -29,20 +31,32 @@ pub(super) struct Clients<F: Front> {
     early: VecDeque<(Instant, ConnId)>,
     /// A buffer for a session's actions, reused across calls to avoid allocation.
     acts: Vec<Act<F>>,
+    /// Whether clients follow their partitions to other shards.
+    pub may_move: bool,
+    /// The clients that are ready to go, until the driver hears of them.
+    pub movers: Vec<ConnId>,
 }
 
-struct Client<F: Front> {
-    peer: SocketAddr,
+pub(super) struct Client<F: Front> {
+    pub peer: SocketAddr,
     /// The client's session, or `None` until the node is ready. Until then, arriving frames are kept in `waiting`.
-    session: Option<F::Session>,
+    pub session: Option<F::Session>,
     /// The client's TLS certificate, kept until its session is opened.
     certificate: Option<Certified>,
-    unsent_bytes: usize,
+    pub unsent_bytes: usize,
     /// Frames queued while the client's requests are paused. The driver stops receiving during a pause, so the queue
     /// holds only frames that were already read.
-    waiting: VecDeque<Bytes>,
+    pub waiting: VecDeque<Bytes>,
     receiving: bool,
-    closing: bool,
+    pub closing: bool,
+    pub pull: Pull,
+}
+
+impl<F: Front> Client<F> {
+    pub fn new(peer: SocketAddr, closing: bool) -> Self {
+        let (session, certificate, waiting, pull) = (None, None, VecDeque::new(), Pull::default());
+        Self { peer, session, certificate, unsent_bytes: 0, waiting, receiving: true, closing, pull }
+    }
 }
 
 impl<F: Front> Default for Clients<F> {
@@ -54,6 +68,8 @@ impl<F: Front> Default for Clients<F> {
             is_ready: false,
             early: VecDeque::new(),
             acts: Vec::new(),
+            may_move: false,
+            movers: Vec::new(),
         }
     }
 }
@@ -114,16 +130,7 @@ impl<F: Front> Shard<F> {
 
     fn on_opened(&mut self, conn: ConnId, peer: SocketAddr) {
         self.replicas.stats.connections_opened += 1;
-        let client = Client {
-            peer,
-            session: None,
-            certificate: None,
-            unsent_bytes: 0,
-            waiting: VecDeque::new(),
-            receiving: true,
-            closing: self.stop != Stop::No,
-        };
-        let old = self.clients.by_id.insert(conn, client);
+        let old = self.clients.by_id.insert(conn, Client::new(peer, self.stop != Stop::No));
         assert!(old.is_none(), "a connection id is never used twice");
         if self.stop != Stop::No {
             self.outputs.push_back(Output::Close { conn, flush: false, reason: CloseReason::Stopping });
@@ -186,7 +193,7 @@ impl<F: Front> Shard<F> {
 
     /// Handles the client's queued frames until none is left or the client reaches a backpressure limit. Then tells the
     /// driver to pause receiving if the client is at a limit, or to resume receiving if not.
-    fn go_on(&mut self, conn: ConnId) {
+    pub(super) fn go_on(&mut self, conn: ConnId) {
         loop {
             let may = self.may_take(conn);
             let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
@@ -198,6 +205,9 @@ impl<F: Front> Shard<F> {
                 client.receiving = may;
                 self.outputs.push_back(Output::Receive { conn, on: may });
             }
+            if client.pull.is_leaving() {
+                self.offer(conn);
+            }
             return;
         }
     }
@@ -207,6 +217,7 @@ impl<F: Front> Shard<F> {
         let Some(session) = &client.session else { return false };
         self.stop == Stop::No
             && !client.closing
+            && !client.pull.is_leaving()
             && client.unsent_bytes <= self.config.unsent_bytes_max
             // A client that has received all its answers gets the next one, even
             // if other clients, which do not read theirs, use up the memory.
@@ -249,6 +260,10 @@ impl<F: Front> Shard<F> {
                 self.outputs.push_back(Output::Control(answer));
                 continue;
             }
+            if let Some(conn) = relayed(conn) {
+                self.replicas.answer(ReplyTo { shard: ShardId::OUTSIDE, conn, token }, answer);
+                continue;
+            }
             self.with_session(conn, |front, cx, session| front.on_answer(cx, session, token, answer));
             self.go_on(conn);
         }
@@ -283,7 +298,7 @@ impl<F: Front> Shard<F> {
         self.run_acts(conn, acts);
     }
 
-    fn run_acts(&mut self, conn: ConnId, mut acts: Vec<Act<F>>) {
+    pub(super) fn run_acts(&mut self, conn: ConnId, mut acts: Vec<Act<F>>) {
         for act in acts.drain(..) {
             match act {
                 Act::Submit { shard, partition, token, op } => self.submit(conn, shard, partition, token, op),
@@ -332,7 +347,18 @@ impl<F: Front> Shard<F> {
         }
     }
 
-    fn submit(&mut self, conn: ConnId, shard: ShardId, partition: PartitionId, token: Token, op: Op) {
+    pub(super) fn submit(
+        &mut self,
+        conn: ConnId,
+        shard: ShardId,
+        partition: PartitionId,
+        token: Token,
+        op: Op,
+    ) {
+        let Some((shard, op)) = self.route(shard, partition, (conn, token, op)) else { return };
+        if self.clients.may_move && !matches!(op, Op::Unwatch) {
+            self.weigh(conn, shard);
+        }
         let reply_to = ReplyTo { shard: self.config.shard, conn, token };
         if shard == self.config.shard {
             self.run(reply_to, partition, op);
@@ -349,6 +375,8 @@ impl<F: Front> Shard<F> {
                 return;
             }
             self.remote_ops += 1;
+            let bytes = if let Op::Append { records, .. } = &op { records.len() } else { 0 };
+            self.replicas.usage.charge(self.replicas.now, None, bytes);
         }
         self.replicas.stats.mail_sent += 1;
         self.outputs.push_back(Output::Mail { to: shard, mail: ShardMail::Op { reply_to, partition, op } });

@@ -9,23 +9,30 @@
 
 mod clients;
 mod config;
+mod handoffs;
 mod io;
 mod look;
+mod movers;
 mod replicas;
 mod replication;
 #[cfg(test)]
 mod tests;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use config::{ReplicationConfig, ShardMemory};
+#[doc(hidden)]
+pub use handoffs::Parcel;
 pub use io::{ClientInput, FatalReason, Input, Output, PeerInput};
 pub use look::ReplicaLook;
 #[doc(hidden)]
 pub use replicas::Fairness;
 
+use crate::budgets::Budgets;
 use crate::front::{Certified, ClientCertificate, Front};
+use crate::handoff::{Homes, Report, Traveller};
 use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId};
 use crate::log::Note;
 use crate::log::journal::{Cut, OnDamage, RecoveryReport};
@@ -36,6 +43,7 @@ use crate::stats::ShardStats;
 use crate::time::{Instant, TimerTable};
 
 use clients::Clients;
+use handoffs::Handoffs;
 use replicas::{ProducerBudget, Replicas, Topics};
 use replication::Replication;
 
@@ -117,6 +125,24 @@ pub trait Machine {
         None
     }
 
+    /// Returns a client that is to go to another shard. The driver calls [`Self::release`] once the socket is quiet.
+    #[doc(hidden)]
+    fn poll_mover(&mut self) -> Option<ConnId> {
+        None
+    }
+
+    /// Forgets such a client and returns it with its destination, or returns `None` if it stays after all.
+    #[doc(hidden)]
+    fn release(&mut self, _: ConnId) -> Option<(ShardId, Traveller)> {
+        None
+    }
+
+    /// Takes a client that another shard has released. If this core `is_crowded`, the client goes back.
+    #[doc(hidden)]
+    fn receive(&mut self, now: Instant, conn: ConnId, traveller: Traveller, is_crowded: bool) {
+        let _ = (now, conn, traveller, is_crowded);
+    }
+
     /// Returns a detailed report on the shard's state, for operators. The driver fills in [`Observation::busy`].
     fn observe(&mut self, now: Instant) -> Observation {
         Observation { at: now, ..Observation::default() }
@@ -162,6 +188,8 @@ enum Timer {
     Early,
     /// The shutdown deadline has passed. The shard now closes all remaining connections.
     Stop,
+    /// A replica has not got ready to leave the shard in time.
+    Handoff,
 }
 
 /// The state machine of one core: its partitions, their logs, and its connections.
@@ -174,6 +202,7 @@ pub struct Shard<F: Front> {
     clients: Clients<F>,
     replicas: Replicas,
     replication: Replication,
+    handoffs: Handoffs,
     timers: TimerTable<Timer>,
     /// The number of operations in flight to other shards.
     remote_ops: usize,
@@ -215,6 +244,7 @@ impl<F: Front> Shard<F> {
             clients: Clients::default(),
             replicas: Replicas::new(&config),
             replication: Replication::new(config.replication),
+            handoffs: Handoffs::default(),
             timers: TimerTable::default(),
             remote_ops: 0,
             outputs: VecDeque::new(),
@@ -263,6 +293,44 @@ impl<F: Front> Shard<F> {
         self
     }
 
+    /// Tells recovery which partitions have changed shards.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_homes(mut self, homes: Arc<Homes>) -> Self {
+        self.replicas.storage.set_homes(homes);
+        self
+    }
+
+    /// Makes the shard's rates those of all shards together, and lets it borrow from the others' memory and journals.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_budgets(mut self, budgets: &Budgets) -> Self {
+        self.replicas.storage.share(budgets);
+        self.replication.catch_up_pacer = budgets.catch_up.clone();
+        self
+    }
+
+    /// Sets whether the shard reports its load to the balancer, and whether clients follow their partitions.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_moves(mut self, of_partitions: bool, of_clients: bool) -> Self {
+        (self.replicas.usage.is_measured, self.clients.may_move) = (of_partitions, of_clients);
+        self
+    }
+
+    fn set_view(&mut self, view: F::View) {
+        self.front.on_view(self.replicas.now, &view);
+        self.replication.set_throttles(self.front.throttles(&view));
+        self.replicas.topics = Some(Box::new(Seen::<F>(view.clone())));
+        self.view = Some(view);
+    }
+
+    fn wake_inside(&mut self) {
+        if self.front.has_inside() {
+            self.on_client(ClientInput::Frame { conn: ConnId::INSIDE, frame: bytes::Bytes::new() });
+        }
+    }
+
     fn on_control(&mut self, message: FromControl<F::View, F::Reply>) {
         match message {
             FromControl::Delta { revision, view, assign, unassign } => {
@@ -272,19 +340,14 @@ impl<F: Front> Shard<F> {
                     return;
                 }
                 self.revision = Some(revision);
-                self.front.on_view(self.replicas.now, &view);
-                self.replication.set_throttles(self.front.throttles(&view));
-                self.replicas.topics = Some(Box::new(Seen::<F>(view.clone())));
-                self.view = Some(view);
+                self.set_view(view);
                 self.replication.assign_all(&mut self.replicas, &assign);
                 for partition in unassign {
                     self.replication.unassign(&mut self.replicas, partition);
                 }
                 self.outputs.push_back(Output::Control(ToControl::Applied { revision }));
                 self.look_whether_ready();
-                if self.front.has_inside() {
-                    self.on_client(ClientInput::Frame { conn: ConnId::INSIDE, frame: bytes::Bytes::new() });
-                }
+                self.wake_inside();
             }
             FromControl::Reply { conn, token, reply } => self.on_reply(conn, token, reply),
             FromControl::Stats { id } => {
@@ -298,15 +361,12 @@ impl<F: Front> Shard<F> {
             }
             FromControl::Op { number, partition, op } => {
                 let to = ReplyTo { shard: self.config.shard, conn: CONTROL, token: Token(number) };
-                // The control core relies on the order of its appends and reads, so they never queue.
-                if let Some(op) = self.replicas.verify(to, partition, op) {
-                    self.run_now(to, partition, op);
-                }
+                self.run(to, partition, op);
             }
             FromControl::Verified { numbers, verdict } => {
                 for number in numbers {
                     if let Some((partition, appends)) = self.replicas.on_verified(number, verdict) {
-                        appends.into_iter().for_each(|(to, op)| self.run(to, partition, op));
+                        appends.into_iter().for_each(|(to, op)| self.run_here(to, partition, op));
                     }
                 }
             }
@@ -316,12 +376,18 @@ impl<F: Front> Shard<F> {
             }
             FromControl::CatchUpLimit(limit) => self.replication.set_catch_up_limit(limit),
             FromControl::Repair(directive) => self.replication.on_directive(&mut self.replicas, directive),
+            FromControl::Handoff(handoff, order) => self.on_order(handoff, order),
+            FromControl::Placed(handoff, view) => self.on_placed(handoff, view),
         }
     }
 
     fn on_mail(&mut self, mail: ShardMail) {
         match mail {
-            ShardMail::Op { reply_to, partition, op } => self.run(reply_to, partition, op),
+            ShardMail::Op { reply_to, partition, op } => {
+                self.take_back(reply_to, !matches!(op, Op::Unwatch));
+                self.run(reply_to, partition, op);
+            }
+            ShardMail::Handoff(mail) => self.on_handoff_mail(mail),
             ShardMail::Answer { conn, token, answer } => {
                 // A read that watches its partition is answered twice. Only the first answer ends the operation.
                 if !matches!(answer, Answer::Readable) {
@@ -332,10 +398,18 @@ impl<F: Front> Shard<F> {
         }
     }
 
-    /// Executes an operation on a partition of this shard.
+    /// Executes an operation on a partition that is on this shard, or was.
     fn run(&mut self, to: ReplyTo, partition: PartitionId, op: Op) {
+        if let Some(op) = self.divert(to, partition, op) {
+            self.run_here(to, partition, op);
+        }
+    }
+
+    fn run_here(&mut self, to: ReplyTo, partition: PartitionId, op: Op) {
+        // The control core relies on the order of its appends and reads, so they never queue.
         if let Some(op) = self.replicas.verify(to, partition, op)
-            && let Some(op) = self.replicas.admit(to, partition, op)
+            && let Some(op) =
+                if to.conn == CONTROL { Some(op) } else { self.replicas.admit(to, partition, op) }
         {
             self.run_now(to, partition, op);
         }
@@ -353,6 +427,7 @@ impl<F: Front> Shard<F> {
             match timer {
                 Timer::Session(conn, token) => self.on_session_timeout(conn, token),
                 Timer::Early => self.expire_early(),
+                Timer::Handoff => self.give_up_leaving("its log could not be written out in time"),
                 Timer::Stop => {
                     self.close_all(false);
                     self.replication.close_all();
@@ -361,6 +436,8 @@ impl<F: Front> Shard<F> {
         }
         self.replication.on_timeout(&mut self.replicas);
         self.replicas.on_timeout();
+        let load = self.replicas.usage.report(now);
+        self.outputs.extend(load.map(|load| Output::Control(ToControl::Handoff(Report::Load(load)))));
     }
 
     /// Handles the log's pending events, and runs the queued appends for which the log now has room. Returns whether it
@@ -438,6 +515,7 @@ impl<F: Front> Shard<F> {
         self.replicas.is_stopping = true;
         self.timers.set(Timer::Stop, self.replicas.now + deadline);
         self.pause_all_clients();
+        self.stop_handoffs();
         self.replication.stop_following();
         self.replicas.storage.stop(self.replicas.now);
     }
@@ -536,7 +614,7 @@ impl<F: Front> Machine for Shard<F> {
             }
             // The log reports some events, such as the end of recovery, without an
             // event of the disk. Handling them may lead to further disk operations.
-            let is_any = self.drain_storage();
+            let is_any = self.drain_storage() || self.step_handoffs();
             self.deliver();
             if !self.replicas.unverified.requests.is_empty() {
                 let requests = std::mem::take(&mut self.replicas.unverified.requests);
@@ -565,6 +643,19 @@ impl<F: Front> Machine for Shard<F> {
         let configured = self.replicas.shares.fairness.disk_window_bytes;
         self.replicas.set_disk_window(configured.unwrap_or(learnt));
         configured
+    }
+
+    fn poll_mover(&mut self) -> Option<ConnId> {
+        self.clients.movers.pop()
+    }
+
+    fn release(&mut self, conn: ConnId) -> Option<(ShardId, Traveller)> {
+        self.pack(conn)
+    }
+
+    fn receive(&mut self, now: Instant, conn: ConnId, traveller: Traveller, is_crowded: bool) {
+        (self.replicas.now, self.replication.now) = (now, now);
+        self.unpack(conn, traveller, is_crowded);
     }
 
     fn observe(&mut self, now: Instant) -> Observation {

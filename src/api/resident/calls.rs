@@ -88,20 +88,21 @@ impl<R: Resident> Calls<R> {
         if self.site.has_stopped() {
             return Pending::ready(Err(Error::stopped()));
         }
-        let image = self.site.image();
+        // The metadata stays borrowed until the call is queued. So a shard that learns of a move has all calls that
+        // were meant for it.
+        let image = self.site.images.borrow();
         let partition = match Partition::led_by(self.site.node, &image, topic, partition) {
             Ok((partition, _)) => partition,
             Err(error) => return Pending::ready(Err(error)),
         };
         let unanswered =
             || Error::new(ErrorKind::NotAvailable, "the call was dropped without an answer").unknown();
-        let ((caller, answer), shard) = (Pending::channel(unanswered), usize::from(partition.shard.0));
-        match self.queues[shard].try_send(Queued {
-            partition,
-            revision: image.revision,
-            call,
-            caller: Caller(caller),
-        }) {
+        let shard = usize::from(image.local_shard(partition.id).expect("this node leads it").0);
+        let (caller, answer) = Pending::channel(unanswered);
+        let queued = Queued { partition, revision: image.revision, call, caller: Caller(caller) };
+        let sent = self.queues[shard].try_send(queued);
+        drop(image);
+        match sent {
             Ok(()) => self.site.gates[shard].knock(),
             Err(TrySendError::Full(queued)) => queued.refuse_as_overload(),
             Err(TrySendError::Closed(queued)) => queued.caller.answer(Err(Error::stopped())),

@@ -23,7 +23,6 @@ pub(super) const READS_MAX: usize = 64;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Partition {
     pub(super) id: PartitionId,
-    pub(super) shard: ShardId,
     topic: Arc<str>,
 }
 
@@ -40,8 +39,8 @@ impl Partition {
         let unknown = || Error::new(ErrorKind::Unknown, format!("there is no partition {topic}/{index}"));
         let state = found.partition(id.index).ok_or_else(unknown)?;
         let why = match (state.leader, image.local_shard(id)) {
-            (Some(leader), Some(shard)) if leader == node => {
-                return Ok((Self { id, shard, topic: Arc::clone(&found.name) }, state.leader_epoch));
+            (Some(leader), Some(_)) if leader == node => {
+                return Ok((Self { id, topic: Arc::clone(&found.name) }, state.leader_epoch));
             }
             (Some(leader), _) if leader != node => format!("node {leader} leads {topic}/{index}: ask there"),
             _ => format!("{topic}/{index} has no leader at the moment: try again"),
@@ -79,7 +78,7 @@ pub(super) type Reads = BTreeMap<ReadId, (Partition, Offset)>;
 
 pub(super) enum Action {
     Read { id: ReadId },
-    Append { id: AppendId, shard: ShardId, partition: PartitionId, records: Bytes },
+    Append { id: AppendId, partition: PartitionId, records: Bytes },
     SetTimer { id: u32, at: Instant },
     CancelTimer { id: u32 },
 }
@@ -134,7 +133,7 @@ impl Core<'_> {
         records.iter().for_each(|record| record.write(&mut batch, now_ms));
         *self.last_op += 1;
         let (id, records) = (AppendId(*self.last_op), batch.finish(Attributes::default(), None));
-        self.actions.push(Action::Append { id, shard: to.shard, partition: to.id, records });
+        self.actions.push(Action::Append { id, partition: to.id, records });
         id
     }
 

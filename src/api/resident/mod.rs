@@ -140,6 +140,6 @@ pub trait Resident: 'static {
         None
     }
 
-    /// Called when a partition's leader epoch ends or the node stops. Drop your state for the partition here.
+    /// Called when a partition's leader epoch ends, it moves to another core, or the node stops. Drop your state for the partition here.
     fn ends(&mut self, core: &mut Core<'_>, partition: &Partition) {}
 }

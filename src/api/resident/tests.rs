@@ -472,3 +472,34 @@ fn state_comes_back_from_its_saves_or_else_from_the_log() {
     }
     std::fs::remove_dir_all(&folder).unwrap();
 }
+
+#[test]
+fn a_partition_changes_cores_with_its_state_and_its_calls_keep_their_order() {
+    let folder = std::env::temp_dir().join(format!("highwater-resident-moved-{}", std::process::id()));
+    let mut config = Config::new(&folder);
+    (config.cores.shard_count, config.cores.pin, config.storage.journal_file_bytes) =
+        (Some(3), Some(false), 8 << 20);
+    let engine = Engine::start(config.resident(|_| Ledger::default())).expect("the node starts");
+    engine.create_topic(NewTopic::new("transfers").partitions(1)).wait().expect("a new topic");
+    let (ledger, mut booked) = (engine.resident::<Ledger>().unwrap(), 0);
+    for core in [1, 2, 1, 0, 2, 0] {
+        let mut moved = engine.move_to_core("transfers", 0, core);
+        loop {
+            let (has_moved, first) = (moved.wait_for(Duration::ZERO), booked);
+            let calls: Vec<_> = (0..20).map(|_| ledger.call("transfers", 0, Call::Book(3))).collect();
+            booked += 20;
+            assert!(calls.into_iter().map(|call| call.wait().unwrap()).eq(first..booked));
+            if let Some(result) = has_moved {
+                break result.unwrap();
+            }
+        }
+    }
+    engine.move_to_core("transfers", 0, 1).wait().unwrap();
+    assert_eq!(ledger.call("transfers", 0, Call::Balance).wait(), Ok(3 * booked));
+    let applied = ledger.call("transfers", 0, Call::Applied).wait().unwrap();
+    assert!(applied < booked, "each core begins with the save of the last");
+    let refused = engine.move_to_core("transfers", 0, 3).wait().unwrap_err();
+    assert!(refused.to_string().contains("has the cores 0 to 2"), "{refused}");
+    engine.stop().unwrap();
+    std::fs::remove_dir_all(folder).unwrap();
+}

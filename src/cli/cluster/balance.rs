@@ -1,4 +1,4 @@
-//! `highwater cluster drain|undrain|rebalance`: shifts leaderships and replicas between nodes.
+//! `highwater cluster drain|undrain|rebalance`: shifts leaderships and replicas between nodes and cores.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::status::Status;
 use crate::cli::AdminArgs;
+use crate::cli::cores::{self, Placement};
 use crate::cli::moves::{self, Move, Pace, layout, summary};
 use crate::cli::output::{Table, count, list, print, printable, refused, show};
 use crate::cli::progress::{Progress, step};
@@ -204,12 +205,22 @@ impl RebalanceArgs {
             }
             leaderships = leaderships.saturating_sub(left);
         }
+        // Replicas that have just arrived count too.
+        let placement = Placement::of(admin);
+        let core_moves = placement.plan();
+        if !admin.json {
+            print(out, &placement.render())?;
+        }
+        if self.execute {
+            cores::carry_out(admin, &core_moves)?;
+        }
         let (changed, copied) = (count(moves.len(), "partition"), count(plan.moves(), "replica"));
         let led = format!("{} to the preferred leaders", count(leaderships, "leadership"));
         let text = match (self.execute, moves.is_empty(), handovers(&layout)) {
             (_, true, 0) if layout.partitions.iter().any(|p| p.leader != p.replicas.first().copied()) => {
                 "nothing can move now: some preferred leaders are down, drained or catching up".into()
             }
+            (_, true, 0) if !core_moves.is_empty() => "the nodes are balanced".into(),
             (_, true, 0) => "the cluster is balanced: nothing has to move".into(),
             (true, true, _) => format!("returned {led}"),
             (true, false, 0) => format!("changed {changed} and copied {copied}"),
@@ -224,7 +235,13 @@ impl RebalanceArgs {
                 "this plan changes {changed}, copies {copied} and returns {led}; `--execute` carries it out"
             ),
         };
+        let text = match (self.execute, count(core_moves.len(), "replica")) {
+            _ if core_moves.is_empty() => text,
+            (true, replicas) => format!("{text}; moved {replicas} to other cores"),
+            (false, replicas) => format!("{text}; `--execute` moves {replicas} to other cores"),
+        };
         let value = json!({
+            "core_moves": core_moves,
             "executed": self.execute, "nodes": plan.nodes, "moves": moves::to_json(&moves), "leaderships": leaderships,
         });
         show(out, admin.json, &text, &value)

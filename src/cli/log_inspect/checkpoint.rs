@@ -55,7 +55,7 @@ pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Resul
         let resume = (checkpoint.resume, checkpoint.journal, checkpoint.incarnation);
         known.resume.insert(folder.to_owned(), resume);
     }
-    for log in &checkpoint.logs {
+    for log in checkpoint.logs.iter().filter(|log| !log.is_departure()) {
         report.item("log", path, log_fields(log))?;
         if let Some(damage) = damaged.get(&log.partition) {
             report_damage(path, log, damage, report)?;

@@ -8,11 +8,12 @@ use highwater_shards::batch::{BatchBuilder, put_patched};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use highwater_shards::log::Note;
 use highwater_shards::log::checkpoint::{Checkpoint, Damage, Encoder, LogState, Resume};
-use highwater_shards::log::disk::{DiskEvent, DiskOp, FileName, SECTOR};
+use highwater_shards::log::disk::SECTOR;
 use highwater_shards::log::journal::{Journal, JournalConfig, JournalEvent, JournalStart, Urgency};
 use highwater_shards::log::segment::SegmentMeta;
 use highwater_shards::log::segment::format::{Seed, SegmentHeader, put_frame_header};
 use highwater_shards::log::segment::index::{Index, IndexBuilder};
+use highwater_shards::log::test_disk::{self, Files};
 use highwater_shards::time::Instant;
 use serde_json::Value;
 
@@ -61,36 +62,10 @@ fn segment_named(name: SegmentName) -> (Vec<u8>, Index) {
     (bytes, index)
 }
 
-/// Carries out the disk operations of `journal` in `folder` until there are no more, and returns the journal's events.
-fn carry_out(journal: &mut Journal, folder: &Path) -> Vec<JournalEvent> {
-    let path = |file| folder.join(FileNo::to_string(&file));
-    let no_of = |name| match name {
-        FileName::Journal(file) => file,
-        other => panic!("{other}"),
-    };
+/// Carries out the disk operations of `journal` until there are no more, and returns the journal's events.
+fn carry_out(journal: &mut Journal, files: &mut Files) -> Vec<JournalEvent> {
     while let Some(op) = journal.poll_op(Instant::ZERO) {
-        let event = match op {
-            DiskOp::List { op } => DiskEvent::Listed { op, result: Ok(Vec::new()) },
-            DiskOp::Prepare { op, file, size } => {
-                fs::write(path(file), vec![0; size as usize]).unwrap();
-                DiskEvent::Prepared { op, result: Ok(()) }
-            }
-            DiskOp::Write { op, file, position, parts, .. } => {
-                let mut bytes = fs::read(path(file)).unwrap();
-                let new = parts.concat();
-                bytes[position as usize..position as usize + new.len()].copy_from_slice(&new);
-                fs::write(path(file), bytes).unwrap();
-                DiskEvent::Written { op, result: Ok(()) }
-            }
-            DiskOp::Sync { op, .. } => DiskEvent::Synced { op, result: Ok(()) },
-            DiskOp::Read { op, file, position, len } => {
-                let bytes = fs::read(path(no_of(file))).unwrap();
-                let bytes = bytes[position as usize..position as usize + len as usize].to_vec();
-                DiskEvent::Read { op, result: Ok(bytes.into()) }
-            }
-            other => panic!("{other:?}"),
-        };
-        journal.handle(Instant::ZERO, event);
+        journal.handle(Instant::ZERO, test_disk::carry_out(files, op));
     }
     std::iter::from_fn(|| journal.poll_event()).collect()
 }
@@ -186,13 +161,13 @@ impl Data {
             ..JournalConfig::new(ShardId(0), 77)
         };
         let mut journal = Journal::new(config, JournalStart::Begin);
-        let folder = self.journal_folder();
-        carry_out(&mut journal, &folder);
+        let mut files = Files::new();
+        carry_out(&mut journal, &mut files);
         for base in 136..140 {
             let batch = BatchBuilder::new().record(1, None, Some(&[9; 300])).build();
             let epoch = LeaderEpoch(3);
             journal.append(Instant::ZERO, partition(), Offset(base), epoch, &batch, Urgency::Sync).unwrap();
-            carry_out(&mut journal, &folder);
+            carry_out(&mut journal, &mut files);
         }
         // A mark is stored as a truncation beyond every log.
         let mark = Note::Truncated { end: Offset(1 << 63 | 140) };
@@ -201,10 +176,13 @@ impl Data {
         }
         let note = Note::Started { start: Offset(100) };
         journal.note(Instant::ZERO, partition(), note, Urgency::Sync).unwrap();
-        carry_out(&mut journal, &folder);
+        carry_out(&mut journal, &mut files);
         journal.stop();
-        let events = carry_out(&mut journal, &folder);
+        let events = carry_out(&mut journal, &mut files);
         assert!(matches!(events.last(), Some(JournalEvent::Stopped)), "{events:?}");
+        for (name, content) in files {
+            fs::write(self.journal_folder().join(name.to_string()), content).unwrap();
+        }
     }
 }
 

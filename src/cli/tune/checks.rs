@@ -5,7 +5,9 @@ use std::path::Path;
 
 use self::Verdict::{Advice, Fine, Unknown, Wrong};
 use super::host::{Change, Host};
+use super::interrupts::{network_cards, of_device, shard_cores};
 use super::node::{Limit, Node};
+use crate::config::show_cores;
 
 const CPUS: &str = "sys/devices/system/cpu";
 const IO_URING_DISABLED: &str = "proc/sys/kernel/io_uring_disabled";
@@ -104,6 +106,8 @@ pub fn all(host: &Host, folder: &Path) -> Vec<Finding> {
         ("swap", swap(host)),
         ("somaxconn", somaxconn(host)),
         ("interrupts", Some(interrupts(host))),
+        ("network_interrupts", network_interrupts(host, node)),
+        ("disk_interrupts", of_disk(disk_interrupts)),
         ("file_system", file_system(host, folder)),
         ("disk", of_disk(rotation)),
         ("scheduler", of_disk(scheduler)),
@@ -207,7 +211,8 @@ fn governor(host: &Host) -> Option<Finding> {
 
 fn boot_option(host: &Host, file: &str, why: &str) -> Finding {
     match host.value(&format!("{CPUS}/{file}")).filter(|cores| !matches!(&**cores, "" | "(null)")) {
-        Some(cores) => Fine.because(format!("{cores} (name them in cores.shards)")),
+        Some(cores) => Fine
+            .because(format!("{cores} (shards go there if CPUAffinity or taskset lets the node use them)")),
         None => Advice.because(format!("none: on a dedicated host, the kernel option {why}")),
     }
 }
@@ -257,10 +262,33 @@ fn interrupts(host: &Host) -> Finding {
         host.numbered("proc", "").into_iter().filter_map(|process| host.value(&(process + "/comm")));
     match names.any(|name| name == "irqbalance") {
         true => Advice.because("irqbalance runs: keep it off the shard cores (IRQBALANCE_BANNED_CPULIST)"),
-        false => Fine.because(
-            "irqbalance does not run; on a dedicated host, steer the network card to the control core",
-        ),
+        false => Fine.because("irqbalance does not run"),
     }
+}
+
+fn network_interrupts(host: &Host, node: &Node) -> Option<Finding> {
+    let (shards, mut said, mut advice) = (shard_cores(host, node), Vec::new(), None);
+    for card in network_cards(host) {
+        let Some((irqs, cores)) = of_device(host, &format!("sys/class/net/{card}")) else { continue };
+        said.push(format!("{card} on cores {}", show_cores(&cores)));
+        // Spread over all shards, they cost each the same. On a few, they make those the slowest.
+        let hit: Vec<_> = cores.intersection(&shards).copied().collect();
+        if !hit.is_empty() && hit.len() < shards.len() {
+            advice = Some(format!(
+                "the shards on cores {} take them for all others; spread them with `ethtool -L {card}`, or write \
+                 other cores to /proc/irq/{{{}}}/smp_affinity_list",
+                show_cores(&hit),
+                irqs.join(",")
+            ));
+        }
+    }
+    let said = Some(said.join(", ")).filter(|said| !said.is_empty())?;
+    Some(advice.map_or_else(|| Fine.because(&said), |advice| Advice.because(format!("{said}: {advice}"))))
+}
+
+fn disk_interrupts(host: &Host, disk: &str) -> Option<Finding> {
+    let (_, cores) = of_device(host, &format!("sys/block/{disk}"))?;
+    Some(Fine.because(format!("{disk} on cores {}", show_cores(&cores))))
 }
 
 fn file_system(host: &Host, folder: &Path) -> Option<Finding> {

@@ -3,6 +3,7 @@
 mod checks;
 mod disk;
 mod host;
+mod interrupts;
 mod node;
 #[cfg(test)]
 mod tests;

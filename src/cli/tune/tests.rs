@@ -207,3 +207,28 @@ fn a_configuration_keeps_its_comments_and_mode_or_stays_unchanged() {
     assert_eq!(write("storage: {journal_bytes_max: 8GiB, data_dir: d} # ours"), (true, new.into()));
     assert_eq!(write("{storage: {data_dir: d}}"), (false, "{storage: {data_dir: d}}".into()));
 }
+
+#[test]
+fn interrupts_are_traced_to_their_cores_and_those_on_a_few_shards_get_advice() {
+    let tree = Tree::new("interrupts");
+    for (device, function, irq, core) in
+        [("class/net/eth0", "nic", 30, "2"), ("block/sdz", "disk", 41, "0-1")]
+    {
+        tree.put(&format!("sys/devices/{function}/msi_irqs/{irq}"), "msix");
+        let child = tree.put(&format!("sys/devices/{function}/virtio0/vendor"), "");
+        let link = tree.put(&format!("sys/{device}/uevent"), "").with_file_name("device");
+        symlink(child.parent().unwrap(), link).unwrap();
+        tree.put(&format!("proc/irq/{irq}/effective_affinity_list"), core);
+    }
+    let finding = |name| {
+        let all = checks::all(&host::Host { root: tree.0.clone() }, &tree.0);
+        all.into_iter().find(|finding| finding.name == name).unwrap().text
+    };
+    assert_eq!(finding("disk_interrupts"), "sdz on cores 0-1");
+    assert_eq!(finding("network_interrupts"), "eth0 on cores 2");
+    for core in [2, 3] {
+        tree.put(&format!("proc/self/task/{core}/comm"), &format!("shard-{core}"));
+        tree.put(&format!("proc/self/task/{core}/status"), &format!("Cpus_allowed_list:\t{core}"));
+    }
+    assert!(finding("network_interrupts").contains("the shards on cores 2 take them"));
+}

@@ -49,6 +49,23 @@ pub(super) const KEYS: &[Key] = &[
         ]
     ),
     key!(
+        "cores.balance",
+        Or("auto", Flag),
+        |c| c.cores.balance,
+        [
+            "Whether hot partitions move to idle shards, and Kafka clients to their partitions. `auto`: yes, but",
+            "partitions stay where they are in a program that has residents or protocols of its own.",
+        ]
+    ),
+    key!(
+        "cores.reserved",
+        Reserved,
+        |c| c.cores.reserved,
+        [
+            "Shards that only one topic or partition uses, counted from 0, such as [\"orders=2-3\", \"quotes:0=4\"].",
+        ]
+    ),
+    key!(
         "storage.data_dir",
         FilePath,
         |c| c.storage.data_dir,
@@ -58,22 +75,23 @@ pub(super) const KEYS: &[Key] = &[
         "storage.journal_file_bytes",
         size(MIB, 4 * GIB, 4096),
         |c| c.storage.journal_file_bytes,
-        ["The size of one journal file. Each shard writes its own files with zeros ahead of their use.",]
+        [
+            "The size of one journal file. Each shard writes two with zeros ahead of their use. The default shrinks",
+            "until those take at most 1GiB together, and a 16th of the disk.",
+        ]
     ),
     key!(
         "storage.tail_bytes",
         size(MIB, 1024 * GIB, 1),
         |c| c.storage.tail_bytes,
-        [
-            "Memory for recent records, which consumers read without touching the disk; shared equally by the shards.",
-        ]
+        ["Memory for recent records, which consumers read without touching the disk; shared by the shards.",]
     ),
     key!(
         "storage.burst_bytes",
         Or("none", size(MIB, 1024 * GIB, 1)),
         |c| c.storage.burst_bytes,
         [
-            "Memory in which acknowledged records of `durability: replicated` may wait for the disk, shared equally by the",
+            "Memory in which acknowledged records of `durability: replicated` may wait for the disk, shared by the",
             "shards. If all their replicas crash at once, these records are lost. `none`: 64MiB for each shard.",
         ]
     ),

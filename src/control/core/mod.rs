@@ -12,8 +12,10 @@
 //! control core waits for every shard except the client's own. The client's shard needs no wait, because it receives
 //! the change before the reply and handles messages in order.
 
+mod arrivals;
 mod gather;
 mod groups;
+mod handoffs;
 mod isr;
 mod lease;
 mod propose;
@@ -33,7 +35,9 @@ use highwater_shards::time::{Instant, LogLimit, TimerTable};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
 
+use self::arrivals::Notes;
 use self::gather::Gather;
+use self::handoffs::Handoffs;
 use self::isr::IsrProposals;
 use self::propose::{Proposed, Retry};
 use self::publish::Publications;
@@ -46,6 +50,7 @@ use super::liveness::Liveness;
 use super::plan::{Plan, Terms};
 use super::producer_ids::ProducerIds;
 use super::refill::Refill;
+use super::reservations::Reservations;
 use super::review::Review;
 use super::shard_load::ShardLoad;
 use highwater_groups::transactions::{TxnCoordinator, TxnStats};
@@ -151,6 +156,9 @@ pub struct Control {
     /// Nodes whose fencing is proposed and not committed yet.
     fencing: BTreeSet<NodeId>,
     load: ShardLoad,
+    reservations: Reservations,
+    handoffs: Handoffs,
+    arrivals: Notes,
     shards: Vec<Shard>,
     /// Shutdown timeout of the shards; `None` until a stop is requested.
     stop: Option<Duration>,
@@ -253,6 +261,10 @@ enum Timer {
     Leader,
     /// This timer starts the periodic preferred leader election.
     Balance,
+    /// This timer has the balancer look at the shards' load.
+    Shards,
+    /// This timer retries the moves between shards that have had to wait.
+    Wishes,
     Keep,
     Leave,
     Stop,
@@ -287,6 +299,9 @@ impl Control {
             liveness: Liveness::default(),
             fencing: BTreeSet::new(),
             load: ShardLoad::of(&image, config.shards),
+            reservations: Reservations::default(),
+            handoffs: Handoffs::new(config.shards),
+            arrivals: Notes::default(),
             shards: (0..config.shards).map(|_| Shard::default()).collect(),
             stop: None,
             stop_wait: Duration::ZERO,
@@ -394,6 +409,10 @@ impl Control {
             }
             Input::Local { id, request } => self.on_request(now, Asker::Local(id), request),
             Input::TxnCalled { id, result } => self.on_txn_result(id.0, result),
+            Input::Move { id, partition, to } => {
+                self.on_move(id, partition, to);
+                self.begin_handoff();
+            }
             Input::Stop { deadline } => self.on_stop(deadline),
         }
         self.work_groups();
@@ -413,7 +432,12 @@ impl Control {
 
     /// Returns the next output. Drain to `None` after every input.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front()
+        loop {
+            let output = self.outputs.pop_front()?;
+            if let Some(output) = self.address(output) {
+                return Some(output);
+            }
+        }
     }
 
     /// Returns the time at which the driver must next call [`Self::handle`] with [`Input::Timeout`].
@@ -493,6 +517,7 @@ impl Control {
             ToControl::HandOver(all) => {
                 self.comparisons.handovers.extend(all.into_iter().map(|h| (h.partition, h)))
             }
+            ToControl::Handoff(report) => self.on_report(shard, report),
             // The driver collects the counters; no decision depends on them.
             ToControl::Stats { .. } => {}
             // The driver opens the connection.
@@ -742,6 +767,8 @@ impl Control {
         {
             self.phase = Phase::Serving;
             self.outputs.push_back(Output::Ready);
+            self.heed_reservations();
+            self.begin_handoff();
         }
         self.go_on_leaving();
         if matches!(self.phase, Phase::Starting | Phase::Assigning { .. }) {
@@ -793,6 +820,11 @@ impl Control {
                 Timer::Gather => self.gather.on_timeout(),
                 Timer::Leader => self.on_leaderless(),
                 Timer::Balance => self.on_balance(),
+                Timer::Shards => {
+                    self.balance_shards();
+                    self.begin_handoff();
+                }
+                Timer::Wishes => self.begin_handoff(),
                 Timer::Keep => self.keep_again(),
                 Timer::Leave => self.stop_shards(),
                 Timer::Stop => self.wait_for_shards(),

@@ -32,6 +32,10 @@ struct Batch {
 }
 
 impl Batch {
+    fn concerns(&self, partition: PartitionId) -> bool {
+        self.assign.contains(&partition) || self.unassign.iter().any(|(of, _)| *of == partition)
+    }
+
     /// Merges `later` into this batch. Returns `Err(later)` if `later` assigns a partition that this batch unassigns,
     /// because one message cannot do both.
     fn merge(&mut self, later: Self) -> Result<(), Self> {
@@ -49,14 +53,26 @@ impl Batch {
     }
 }
 
+/// What a write to the node's database is for.
+#[derive(Debug)]
+enum Keeping {
+    Batch(Batch),
+    /// The new shard of a partition, which decides its handoff.
+    Handoff(PartitionId, ShardId),
+    /// Notes of handoffs, for which nobody waits.
+    Notes,
+}
+
 /// Changes that were sent to the shards, and changes that are still to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Publications {
     /// The changes that wait for a disk write of the partition-to-shard mapping, and the id of that write. The shards
     /// are told once the write is durable.
-    keeping: Option<(KeepId, Batch)>,
+    keeping: Option<(KeepId, Keeping)>,
     /// Whether the last write of the partition-to-shard mapping failed. Consecutive failures are logged only once.
     keep_failed: bool,
+    /// Whether the write for `keeping` has failed, and waits to be repeated.
+    is_unwritten: bool,
     keep_next: u64,
     /// Partition assignment changes that are queued for the shards, oldest first. They wait behind any in-flight write
     /// of the partition-to-shard mapping.
@@ -67,6 +83,8 @@ pub(super) struct Publications {
     nodes: Option<Arc<[PeerNode]>>,
     /// The last metadata revision that was sent to the shards.
     told_last: Revision,
+    /// The view that was sent with it.
+    view: Option<Arc<Image>>,
 }
 
 impl Publications {
@@ -83,8 +101,38 @@ impl Publications {
 
     /// Returns the number of partitions whose changes have not been sent to the shards yet.
     pub(super) fn changes_waiting(&self) -> usize {
-        let keeping = self.keeping.iter().map(|(_, batch)| batch);
-        keeping.chain(&self.waiting).map(|batch| batch.assign.len() + batch.unassign.len()).sum()
+        self.untold().map(|batch| batch.assign.len() + batch.unassign.len()).sum()
+    }
+
+    fn untold(&self) -> impl Iterator<Item = &Batch> {
+        let keeping = self.keeping.iter().filter_map(|(_, keeping)| match keeping {
+            Keeping::Batch(batch) => Some(batch),
+            Keeping::Handoff(..) | Keeping::Notes => None,
+        });
+        keeping.chain(&self.waiting)
+    }
+
+    /// Whether the shards have yet to be told of a change of this partition.
+    pub(super) fn concern(&self, partition: PartitionId) -> bool {
+        self.untold().any(|batch| batch.concerns(partition))
+    }
+
+    /// Moves a partition to another shard in all changes that wait. Returns the shards' view with that move.
+    pub(super) fn replace(&mut self, partition: PartitionId, (from, to): (ShardId, ShardId)) -> Arc<Image> {
+        for batch in &mut self.waiting {
+            if batch.view.local_shard(partition).is_some() {
+                Arc::make_mut(&mut batch.view).put_local_shard(partition, to);
+            }
+            if batch.unassign.remove(&(partition, from)) {
+                batch.unassign.insert((partition, to));
+            }
+            for (_, shard) in batch.keep.iter_mut().filter(|(of, _)| *of == partition) {
+                *shard = shard.and(Some(to));
+            }
+        }
+        let view = self.view.as_mut().expect("a shard was told of the partition");
+        Arc::make_mut(view).put_local_shard(partition, to);
+        Arc::clone(view)
     }
 }
 
@@ -135,6 +183,8 @@ impl Control {
             let is_here = self.belongs_here(partition);
             if !is_here || (owner.0 >= self.config.shards && !held.contains_key(&partition)) {
                 self.image.remove_local_shard(partition);
+                self.arrivals
+                    .on_displaced(partition, Some(owner).filter(|owner| owner.0 < self.config.shards));
                 changes.push((partition, None));
             }
         }
@@ -167,7 +217,9 @@ impl Control {
 
     /// Chooses a shard for each of the topic's replicas on this node, unless the replica already has a shard.
     fn place(&mut self, topic: &Topic, changes: &mut Placements) {
-        for (partition, shard) in self.load.place(topic, self.node(), &self.image) {
+        let (node, last) = (self.node(), |partition| self.arrivals.last_shard(partition));
+        for (partition, shard) in self.load.place_within(topic, (node, &self.image), &self.reservations, last)
+        {
             self.image.put_local_shard(partition, shard);
             changes.push((partition, Some(shard)));
         }
@@ -182,7 +234,10 @@ impl Control {
 
     /// Removes a partition from the partition-to-shard mapping, because it no longer has a replica on this node.
     fn displace(&mut self, partition: PartitionId, out: &mut Moved) {
-        if let Some(shard) = self.image.local_shard(partition) {
+        let shard = self.image.local_shard(partition);
+        let last = shard.or(self.arrivals.last_shard(partition));
+        self.arrivals.on_displaced(partition, last.filter(|_| self.image.partition(partition).is_some()));
+        if let Some(shard) = shard {
             self.image.remove_local_shard(partition);
             out.changes.push((partition, None));
             out.unassign.insert((partition, shard));
@@ -272,12 +327,17 @@ impl Control {
     }
 
     pub(super) fn on_kept(&mut self, id: KeepId) {
-        let (kept, batch) = self.publications.keeping.take().expect("only what was to be kept is kept");
+        let (kept, keeping) = self.publications.keeping.take().expect("only what was to be kept is kept");
         assert_eq!(kept, id, "one placement is written at a time");
         if std::mem::take(&mut self.publications.keep_failed) {
             tracing::info!("the assignment of partitions to shards is stored again");
         }
-        self.tell(batch);
+        self.arrivals.end_write(true);
+        match keeping {
+            Keeping::Batch(batch) => self.tell(batch),
+            Keeping::Handoff(..) => self.on_handoff_decided(),
+            Keeping::Notes => {}
+        }
         self.send_publications();
     }
 
@@ -289,36 +349,63 @@ impl Control {
                 "the assignment of partitions to shards could not be stored, retrying until it is: {reason}"
             );
         }
-    }
-
-    pub(super) fn keep_again(&mut self) {
-        if let Some((_, batch)) = self.publications.keeping.take() {
-            self.keep(batch);
+        self.arrivals.end_write(false);
+        self.publications.is_unwritten = true;
+        // A full disk must not keep the shards from hearing of new leaders for the sake of a note.
+        if self.publications.keeping.take_if(|(_, keeping)| matches!(keeping, Keeping::Notes)).is_some() {
+            self.send_publications();
         }
     }
 
-    fn keep(&mut self, batch: Batch) {
+    pub(super) fn keep_again(&mut self) {
+        match self.publications.keeping.take() {
+            Some((_, keeping)) if self.publications.is_unwritten => self.keep(keeping),
+            None if self.arrivals.has_unwritten() && !self.handoffs.holds_publications() => {
+                self.keep(Keeping::Notes)
+            }
+            keeping => self.publications.keeping = keeping,
+        }
+    }
+
+    fn keep(&mut self, keeping: Keeping) {
         let id = KeepId(self.publications.keep_next);
         self.publications.keep_next += 1;
-        self.outputs.push_back(Output::Keep { id, changes: batch.keep.clone() });
-        self.publications.keeping = Some((id, batch));
+        let changes = match &keeping {
+            Keeping::Batch(batch) => batch.keep.clone(),
+            &Keeping::Handoff(partition, shard) => vec![(partition, Some(shard))],
+            Keeping::Notes => Vec::new(),
+        };
+        self.outputs.push_back(match self.arrivals.begin_write() {
+            arrivals if arrivals.is_empty() => Output::Keep { id, changes },
+            arrivals => Output::KeepWithArrivals { id, changes, arrivals },
+        });
+        (self.publications.keeping, self.publications.is_unwritten) = (Some((id, keeping)), false);
     }
 
     pub(super) fn send_publications(&mut self) {
-        while self.publications.keeping.is_none()
-            && self.publications.told.len() < DELTAS_MAX
-            && let Some(batch) = self.publications.waiting.pop_front()
-        {
-            if batch.keep.is_empty() {
-                self.tell(batch);
+        while self.publications.keeping.is_none() && !self.handoffs.holds_publications() {
+            if let Some((partition, shard)) = self.decide_handoff() {
+                self.keep(Keeping::Handoff(partition, shard));
+            } else if self.publications.told.len() < DELTAS_MAX
+                && let Some(batch) = self.publications.waiting.pop_front()
+            {
+                if batch.keep.is_empty() {
+                    self.tell(batch);
+                } else {
+                    self.keep(Keeping::Batch(batch));
+                }
+            } else if self.arrivals.has_unwritten() && !self.publications.keep_failed {
+                self.keep(Keeping::Notes);
             } else {
-                self.keep(batch);
+                return;
             }
         }
     }
 
     fn tell(&mut self, batch: Batch) {
+        self.cancel_handoff("its replicas or settings keep changing", |partition| batch.concerns(partition));
         let Batch { view, assign, unassign, .. } = batch;
+        self.publications.view = Some(Arc::clone(&view));
         let shards = usize::from(self.config.shards);
         let mut assigns = vec![Vec::new(); shards];
         let mut unassigns = vec![Vec::new(); shards];

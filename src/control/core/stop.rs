@@ -27,6 +27,7 @@ impl Control {
             return;
         }
         self.stop = Some(deadline);
+        self.stop_handoffs();
         if self.phase == Phase::Serving && self.has_others() {
             self.phase = Phase::Leaving { left: None };
             self.timers.set(Timer::Leave, self.now + LEAVE_MAX);

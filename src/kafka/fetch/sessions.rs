@@ -87,9 +87,22 @@ impl Sessions {
 
     /// Ends the connection's session, if it has one.
     pub fn close(&mut self, cx: &mut Cx<'_, Kafka>) {
-        if let Some(mut session) = self.by_conn.remove(&cx.conn) {
-            self.partitions -= session.entries.len();
-            session.unpark_all(cx);
+        self.take(cx);
+    }
+
+    /// Returns the connection's session without its long polls, so that it can go on at another shard.
+    pub fn take(&mut self, cx: &mut Cx<'_, Kafka>) -> Option<Session> {
+        let mut session = self.by_conn.remove(&cx.conn)?;
+        self.partitions -= session.entries.len();
+        session.unpark_all(cx);
+        Some(session)
+    }
+
+    /// Continues a session from another shard. If it does not fit, the client begins a new one.
+    pub fn put(&mut self, conn: ConnId, session: Session, partitions_max: usize) {
+        if self.partitions + session.entries.len() <= partitions_max {
+            self.partitions += session.entries.len();
+            self.by_conn.insert(conn, session);
         }
     }
 

@@ -65,6 +65,15 @@ impl Clients {
         self.identities.remove(&conn);
     }
 
+    /// Forgets a connection that goes to another shard.
+    pub fn take(&mut self, conn: ConnId) -> Identity {
+        self.identities.remove(&conn).expect("a connection has a user from its opening to its end")
+    }
+
+    pub fn put(&mut self, conn: ConnId, identity: Identity) {
+        self.identities.insert(conn, identity);
+    }
+
     pub fn of(&self, conn: ConnId) -> &Identity {
         self.identities.get(&conn).expect("a connection has a user from its opening to its end")
     }

@@ -294,6 +294,11 @@ impl Login {
         }
     }
 
+    /// Whether no login is awaited or under way.
+    pub fn is_settled(&self) -> bool {
+        self.is_ready() && self.attempt.is_none() && !self.has_timer
+    }
+
     pub fn on_timeout(&mut self, kafka: &mut Kafka, now: Instant) {
         self.has_timer = false;
         self.fail(kafka, now, &format!("it did not log in within {LOGIN_TIME_MAX:?}"));

@@ -1,5 +1,5 @@
-//! Updates the states of partitions when a node or a setting changes, or when an election is requested. [`settle`]
-//! computes the new states.
+//! Updates the states of partitions when a node or a setting changes, or when an election is requested.
+//! [`settle`](crate::election::settle) computes the new states.
 //!
 //! One command can change every partition of the cluster. This is cheap: a scan of all partitions takes a few ms in the
 //! largest cluster, and the log stores only the command, not the resulting states.

@@ -1,11 +1,12 @@
 //! The admin HTTP server: metrics, health, readiness and a summary of the
-//! cluster. Only the routes in `cluster`, `damage`, `members` and `operations` can change anything.
+//! cluster. Only the routes in `cluster`, `cores`, `damage`, `members` and `operations` can change anything.
 //!
 //! The server runs on the control core's thread, so an answer also proves that the control core is alive. The number of
 //! connections and the size of headers are limited, and connections time out. Only the mutating routes read request
 //! bodies.
 
 mod cluster;
+mod cores;
 mod damage;
 pub(super) mod guard;
 pub(super) mod members;
@@ -169,14 +170,20 @@ async fn answer(
     if damage::is_change(path) {
         return damage::change(request, client, page).await;
     }
+    if path == cores::MOVE {
+        return cores::change(request, client, page).await;
+    }
     if request.method() != Method::GET && request.method() != Method::HEAD {
         return not_allowed("GET, HEAD", "only GET is answered here\n");
     }
-    if matches!(path, "/cluster/layout" | "/cluster/moving" | "/cluster/damage") {
+    if matches!(path, "/cluster/layout" | "/cluster/moving" | "/cluster/damage" | "/cluster/cores") {
         if request.extensions().get::<guard::Superuser>().is_none()
             && let Err((status, why)) = page::check_host(&page.hosts, request.headers())
         {
             return cluster::refused(status, &why);
+        }
+        if path == "/cluster/cores" {
+            return operations::respond(Ok(page.placement().await));
         }
         if path == "/cluster/damage" {
             return damage::look(page).await;

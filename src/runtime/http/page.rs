@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use highwater_shards::ids::PartitionIndex;
+use highwater_shards::ids::{NodeId, PartitionIndex};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::{StatusCode, Uri};
@@ -14,7 +14,7 @@ use hyper::{StatusCode, Uri};
 use super::cluster::refused;
 use super::{Answer, typed};
 use crate::config::AdminMessages;
-use crate::runtime::page::{Page, Position};
+use crate::runtime::page::{Detail, Page, Position};
 
 /// The path, the content type and the text of each file.
 const FILES: [(&str, &str, &str); 3] = [
@@ -58,11 +58,20 @@ async fn route(page: &Page, uri: &Uri, headers: &HeaderMap, client: SocketAddr) 
     let not_found = |why: String| (StatusCode::NOT_FOUND, why);
     let json = match uri.path() {
         "/api/overview" => page
-            .overview()
+            .overview(query.get("brief")?.unwrap_or(false))
             .await
             .ok_or((StatusCode::SERVICE_UNAVAILABLE, "the node is stopping".to_owned()))?,
         "/api/files" => page.files().await,
-        "/api/cores" => page.cores().await,
+        "/api/cores" => {
+            let focus = query.get("node")?.map(NodeId).zip(query.get("core")?);
+            page.cores(match query.get::<String>("only")?.as_deref() {
+                Some("near") => Detail::Around(focus),
+                Some("slowest") => Detail::Slowest,
+                _ => Detail::All,
+            })
+            .await
+        }
+        "/api/handoffs" => page.handoffs().await,
         "/api/moves" => page.moves(skip).await,
         "/api/topics" => page.topics().await,
         "/api/topic" => {

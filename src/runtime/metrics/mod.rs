@@ -252,7 +252,7 @@ const LOOP_LATENCIES: [Latency<LoopStats>; 2] = [
     ),
 ];
 
-const SHARD: [Family<ShardStats>; 38] = [
+const SHARD: [Family<ShardStats>; 39] = [
     gauge("connections", "Open client connections.", |s| s.connections),
     counter("connections_opened_total", "Client connections accepted.", |s| s.connections_opened),
     counter("frames_total", "Requests received from clients.", |s| s.frames),
@@ -277,6 +277,11 @@ const SHARD: [Family<ShardStats>; 38] = [
         s.reads_pointed
     }),
     counter("mail_sent_total", "Operations and answers sent to other shards.", |s| s.mail_sent),
+    counter(
+        "connections_moved_total",
+        "Clients that came from another shard to be near their partitions.",
+        |s| s.connections_moved,
+    ),
     gauge("shard_partitions", "Partitions that the shard owns.", |s| s.partitions_total),
     gauge("journal_files", "Files of the journal.", |s| s.journal.files),
     counter("journal_chunks_total", "Chunks written to the journal, each with one write.", |s| {
@@ -514,6 +519,13 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
     );
     for (shard, stats) in &up {
         if let Some(recorded) = &stats.turn_times {
+            out.latencies(name, &[("shard", shard)], recorded, 1);
+        }
+    }
+    let name = "highwater_handoff_pause_seconds";
+    out.family(name, Kind::Histogram, "How long a replica that went to another shard held its requests.");
+    for (shard, stats) in &up {
+        if let Some(recorded) = &stats.handoff_pauses {
             out.latencies(name, &[("shard", shard)], recorded, 1);
         }
     }

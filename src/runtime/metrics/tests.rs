@@ -461,6 +461,7 @@ fn the_manual_lists_every_metric() {
     shard.logins = vec![LoginStats { mechanism: "PLAIN", accepted: 1, failed: 0 }];
     shard.flush_latency = latencies(&[100]);
     shard.turn_times = latencies(&[100]);
+    shard.handoff_pauses = latencies(&[100]);
     let text = render_now(&snapshot);
     let mut rows = BTreeSet::new();
     for family in text.split("# HELP ").skip(1) {

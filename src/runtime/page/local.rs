@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use highwater_shards::ids::{PartitionId, PartitionIndex, TopicId};
+use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::Gate;
 use highwater_shards::repair::Directive;
@@ -15,6 +15,7 @@ use super::query::{Excerpt, GroupFigures, NodeFigures, Position, Query, RepairOr
 use super::sampler::{Sample, Sampler};
 use super::{QUERY_TIME_MAX, files, messages, off_core};
 use crate::config::{Config, CoreId};
+use crate::control::Reservations;
 use crate::metadata::groups::request::{FetchOffsets, GroupReply, GroupRequest, ListFilter};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
@@ -34,6 +35,9 @@ const EXCERPTS_MAX: usize = 8;
 
 pub struct Local {
     started_ms: i64,
+    /// The node, and its number of shards.
+    pub(super) own: (NodeId, u16),
+    pub(super) reservations: Reservations,
     data_dir: PathBuf,
     gates: Vec<Gate>,
     /// Sends commands to the control core. It is weak, because a strong sender would keep the node running after all
@@ -58,8 +62,12 @@ impl Local {
     ) -> Self {
         let cpus = cores.iter().map(|core| core.map(|core| core.0));
         let data_dir = &config.storage.data_dir;
+        let shards = u16::try_from(gates.len()).expect("shards are counted in 16 bits");
         Self {
             started_ms: clock::wall_ms(),
+            own: (config.cluster.node_id, shards),
+            reservations: Reservations::new(config.cores.reserved.clone(), shards)
+                .expect("the start has checked them"),
             data_dir: std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone()),
             gates: gates.to_vec(),
             commands: commands.downgrade(),
@@ -90,8 +98,12 @@ impl Local {
             }
             Err(_) => return Err("too many queries at once".into()),
         };
-        if let Query::Repair(order) = query {
-            return Ok(seal(SCHEMA, &self.repair(order).await));
+        match query {
+            Query::Repair(order) => return Ok(seal(SCHEMA, &self.repair(order).await)),
+            Query::Placed => return Ok(seal(SCHEMA, &self.placed().await)),
+            Query::Move(moves) => return Ok(seal(SCHEMA, &self.move_replicas(moves).await)),
+            Query::Handoffs => return Ok(seal(SCHEMA, &self.handoffs().await)),
+            _ => {}
         }
         let sample = self.sampler.lock().await.sample().await;
         let is_partial = sample.cores.iter().any(|core| core.figures.is_silent);
@@ -109,7 +121,9 @@ impl Local {
                 let report = Report { started_ms: self.started_ms, shards: sample.repairs.clone() };
                 seal(SCHEMA, &Ok::<_, Silence>(report))
             }
-            Query::Repair(_) => unreachable!("it was answered above"),
+            Query::Repair(_) | Query::Placed | Query::Move(_) | Query::Handoffs => {
+                unreachable!("it was answered above")
+            }
             Query::Cores => seal(SCHEMA, &sample.cores),
             Query::Turns => seal(SCHEMA, &sample.turns),
             Query::Topics => off_core(move || seal(SCHEMA, &topics(&sample))).await,

@@ -12,6 +12,7 @@
 mod cores;
 mod files;
 mod groups;
+mod handoffs;
 mod local;
 mod messages;
 mod overview;
@@ -32,6 +33,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::Instant;
 
+pub(super) use self::cores::Detail;
+use self::handoffs::MOVE_TIME_MAX;
 pub(super) use self::local::Local;
 pub(super) use self::query::{Position, RepairOrder};
 use self::query::{Query, ReplicaFigures, SCHEMA};
@@ -61,8 +64,8 @@ pub(super) struct Page {
     addresses: problems::Addresses,
     pub local: Arc<Local>,
     calls: mpsc::Sender<Call>,
-    /// The cached overview JSON, with its timestamp. All viewers share this cache.
-    overview: Mutex<Option<(Instant, String)>>,
+    /// The cached JSON of the full and of the brief overview, with its timestamp. All viewers share this cache.
+    overview: [Mutex<Option<(Instant, String)>>; 2],
 }
 
 /// Relays queries between the admin page and the peer connections. Only the control core's thread can use those
@@ -127,7 +130,7 @@ impl Page {
             addresses: problems::Addresses::of(config),
             local: Arc::clone(&local),
             calls,
-            overview: Mutex::new(None),
+            overview: Default::default(),
         };
         (Arc::new(page), Relay { local, calls: queued })
     }
@@ -136,9 +139,9 @@ impl Page {
         let stopping = || CallError::Refused("the node is stopping".into());
         if to == self.node {
             // A task of its own finishes the query even if the viewer leaves, so that the limit on queries holds.
+            let deadline = time_max(&query).max(QUERY_TIME_MAX);
             let answer = tokio::spawn(Arc::clone(&self.local).answer(query));
-            let answer =
-                tokio::time::timeout(QUERY_TIME_MAX, answer).await.map_err(|_| CallError::TimedOut)?;
+            let answer = tokio::time::timeout(deadline, answer).await.map_err(|_| CallError::TimedOut)?;
             return answer.map_err(|_| stopping())?.map(Bytes::from).map_err(CallError::Refused);
         }
         let (reply, answer) = oneshot::channel();
@@ -168,11 +171,7 @@ impl Relay {
         tokio::task::spawn_local(async move {
             while let Some(Call { to, query, reply }) = calls.recv().await {
                 let peers = peers.clone();
-                let deadline = if matches!(query, Query::Node | Query::Damage) {
-                    OVERVIEW_TIME_MAX
-                } else {
-                    QUERY_TIME_MAX
-                };
+                let deadline = time_max(&query);
                 tokio::task::spawn_local(async move {
                     let body = seal(SCHEMA, &query).into();
                     // The viewer may be gone.
@@ -181,6 +180,14 @@ impl Relay {
             }
         });
         cluster
+    }
+}
+
+fn time_max(query: &Query) -> Duration {
+    match query {
+        Query::Node | Query::Damage => OVERVIEW_TIME_MAX,
+        Query::Move(_) => MOVE_TIME_MAX,
+        _ => QUERY_TIME_MAX,
     }
 }
 

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::problems::{Addresses, Facts, Node, State};
-use super::query::{NodeFigures, Query};
+use super::query::{CoreFigures, NodeFigures, Query};
 use super::{Answers, Page, off_core};
 use crate::metadata::image::{DiskId, NodeInfo};
 use crate::net::CallError;
@@ -19,9 +19,10 @@ use crate::runtime::{Command, Snapshot};
 const FRESH: Duration = Duration::from_millis(250);
 
 impl Page {
-    /// Returns the overview as JSON, or `None` if the node is stopping.
-    pub async fn overview(&self) -> Option<String> {
-        let mut latest = self.overview.lock().await;
+    /// Returns the overview as JSON, or `None` if the node is stopping. If it `is_brief`, it has no streams, and one core
+    /// for each node that stands for all.
+    pub async fn overview(&self, is_brief: bool) -> Option<String> {
+        let mut latest = self.overview[usize::from(is_brief)].lock().await;
         if let Some((_, json)) = latest.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
             return Some(json.clone());
         }
@@ -30,9 +31,10 @@ impl Page {
         let queries = snapshot.image.nodes.keys().map(|node| (*node, Query::Node)).collect();
         let (answers, damage) = tokio::join!(self.ask(queries), self.ask_all(&snapshot.image, Query::Damage));
         let (this, addresses) = (self.node, self.addresses.clone());
-        let json =
-            off_core(move || render(this, &snapshot, &answers, &damage.survey(&snapshot.image), &addresses))
-                .await;
+        let json = off_core(move || {
+            render(this, &snapshot, &answers, &damage.survey(&snapshot.image), &addresses, is_brief)
+        })
+        .await;
         *latest = Some((Instant::now(), json.clone()));
         Some(json)
     }
@@ -44,8 +46,9 @@ fn render(
     answers: &Answers,
     survey: &Survey,
     addresses: &Addresses,
+    is_brief: bool,
 ) -> String {
-    let (image, nodes) = (&*snapshot.image, nodes(snapshot, answers));
+    let (image, mut nodes) = (&*snapshot.image, nodes(snapshot, answers));
     let waits_for = snapshot.forming.as_deref().or(snapshot.waits_for.as_deref()).filter(|_| !snapshot.ready);
     let facts = Facts {
         image,
@@ -56,6 +59,9 @@ fn render(
         addresses,
     };
     let (health, problems) = facts.diagnose();
+    for figures in nodes.iter_mut().flat_map(|node| &mut node.figures).filter(|_| is_brief) {
+        (figures.cores, figures.streams) = (vec![summed(&figures.cores)], Vec::new());
+    }
     let view = json!({
         "node": this,
         "cluster_id": &*image.cluster_id,
@@ -73,6 +79,26 @@ fn render(
         "flags": addresses,
     });
     view.to_string()
+}
+
+/// Adds up a node's cores. The busiest stands for all in `busy`, and the median one in `ack_us`.
+fn summed(cores: &[CoreFigures]) -> CoreFigures {
+    let mut times: Vec<u64> = cores.iter().filter_map(|core| core.ack_us).collect();
+    times.sort_unstable();
+    let mut sum = CoreFigures { ack_us: times.get(times.len() / 2).copied(), ..CoreFigures::default() };
+    for core in cores {
+        (sum.busy, sum.is_silent) = (sum.busy.max(core.busy), sum.is_silent || core.is_silent);
+        sum.connections += core.connections;
+        sum.leaders += core.leaders;
+        sum.replicas += core.replicas;
+        sum.size_bytes += core.size_bytes;
+        sum.damaged_batches += core.damaged_batches;
+        sum.records_in += core.records_in;
+        sum.bytes_in += core.bytes_in;
+        sum.bytes_out += core.bytes_out;
+        sum.bytes_written += core.bytes_written;
+    }
+    sum
 }
 
 fn nodes(snapshot: &Snapshot, answers: &Answers) -> Vec<Node> {

@@ -35,6 +35,30 @@ pub enum Query {
     Repair(Option<RepairOrder>),
     /// Requests each shard's recent turns, counted as in `Observation::turns`.
     Turns,
+    /// Requests the node's [`Placed`].
+    Placed,
+    /// Moves the node's replicas to these shards. The answer has a `Result<(), String>` for each.
+    Move(Vec<(PartitionId, ShardId)>),
+    /// Requests the node's latest [`Moved`].
+    Handoffs,
+}
+
+/// The shards of a node's replicas.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Placed {
+    pub shards: u16,
+    pub replicas: Vec<(PartitionId, ShardId)>,
+    /// The moves that would even out their numbers.
+    pub plan: Vec<(PartitionId, ShardId)>,
+}
+
+/// A replica that has changed shards.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Moved {
+    pub ago_ms: i64,
+    pub partition: PartitionId,
+    pub from: ShardId,
+    pub to: ShardId,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -8,6 +8,18 @@ import spoil
 from mayhem_clients import RETENTION_S
 
 
+def hand_off(fleet, chance, count):
+    """Moves replicas of the running nodes to other cores. Returns what the commands that failed have said."""
+    places = [
+        (name, n, (core + chance.randrange(1, 2 + n % 2)) % (2 + n % 2))
+        for name, each in fleet.partitions().items()
+        for n, core in zip(each["replicas"], each["cores"])
+        if core is not None
+    ]
+    moves = (("partition", "move", name, "--node", n, "--core", core) for name, n, core in chance.sample(places, count))
+    return [said for status, _, said in (fleet.run(*words) for words in moves) if status]
+
+
 class Faults:
     def __init__(self, fleet, chance):
         self.fleet, self.random, self.counts = fleet, chance, collections.Counter()
@@ -15,7 +27,7 @@ class Faults:
 
     def kinds(self):
         kinds = [self.kill, self.kill_all, self.stop, self.pause, self.absence, self.moves, self.moves_during_absence]
-        kinds += [self.damage_running, self.damage_killed, self.damage_stopped, self.damage_after_kill_of_all]
+        kinds += [self.handoffs, self.damage_running, self.damage_killed, self.damage_stopped, self.damage_after_kill_of_all]
         if self.fleet.network:
             kinds += [self.cut_off, self.cut_link]
         return {kind.__name__: kind for kind in kinds}
@@ -102,6 +114,11 @@ class Faults:
         self.fleet.delete_before(topic, self.fleet.offset(topic, which="stable"))
         if self.random.random() < 0.5:
             self.kill(n)
+
+    def handoffs(self, n):
+        """The node dies before its checkpoints know of the last ones."""
+        hand_off(self.fleet, self.random, 20)
+        self.kill(n)
 
     def moves_during_absence(self, n):
         """Partitions leave a dead node, and are given to it again before it is back with their old logs."""

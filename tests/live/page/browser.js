@@ -139,6 +139,25 @@ const checks = {
     }
   },
 
+  async 'moves between cores are listed, and 12 nodes of 64 cores fit a screen or two'() {
+    for (const core of ['0', '1']) await cluster.run('partition', 'move', 'orders:0', '--node', '1', '--core', core, '--admin', cluster.nodes[0].admin);
+    await press('6');
+    await shows(/Latest moves between cores .* orders:0 Node 1 core 0 core 1/);
+    const widen = async route => {
+      const data = await (await route.fetch()).json();
+      const cores = Array.from({ length: 8 }, (_, at) => ({ ...data.nodes[0].cores[at % 2], shard: 16 + at }));
+      const node = (_, at) => ({ id: at + 1, cores: at === 4 ? cores : [], busy_percent: Array.from({ length: 64 }, (_, core) => (core * 7 + at * 13) % 95) });
+      await route.fulfill({ json: { ...data, nodes: Array.from({ length: 12 }, node) } });
+    };
+    await page.route(/api\/cores/, widen);
+    await shows(/Node 12 Node 5 Core 16 .* Core 23/);
+    await look('wide');
+    const [elements, height] = await page.evaluate(() => [document.querySelectorAll('*').length, document.body.scrollHeight]);
+    await page.unrouteAll({ behavior: 'wait' });
+    assert(elements < 3000 && height < 2 * DESKTOP.height, `${elements} elements, ${height} pixels`);
+    return `${elements} elements, ${height} pixels`;
+  },
+
   async 'a command can be copied, and a move shows its progress'() {
     await press('5');
     await shows(/No partition is moving/);

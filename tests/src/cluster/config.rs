@@ -21,6 +21,8 @@ pub const DAMAGE_FROM: u64 = 1 << 34;
 pub const FORGETTING_FROM: u64 = 1 << 35;
 /// Seeds from this value up commit by quorum, each with the workload of one of the ranges above.
 pub const QUORUM_FROM: u64 = 1 << 36;
+/// Seeds from this value up have 12 nodes of 64 shards.
+pub const WIDE_FROM: u64 = 1 << 37;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -28,7 +30,20 @@ pub const QUORUM_FROM: u64 = 1 << 36;
 /// Otherwise all cluster features are enabled.
 pub fn of_seed(seed: u64, swarm: bool) -> Config {
     let all = Features::OF_CLUSTER;
-    with(seed, if swarm { all.swarm(&mut Rng::new(seed, "cluster features", 0)) } else { all })
+    let features = if swarm { all.swarm(&mut Rng::new(seed, "cluster features", 0)) } else { all };
+    let (mut config, mut r) = (with(seed % WIDE_FROM, features), Rng::new(seed, "handoffs", 0));
+    let node = r.index(config.nodes);
+    config.shards[node] = config.shards[node].max(2);
+    config.handoff_every = Some(Duration::ZERO..Duration::from_millis(*r.pick(&[10, 100, 500])));
+    if seed >= WIDE_FROM {
+        (config.nodes, config.shards) = (12, vec![64; 12]);
+        config.topics =
+            vec![Topic { partitions: 1536, replicas: 3, isr_min: 2, durability: Durability::Fsync }];
+        (config.duration, config.relieve_every) = (Duration::from_millis(500), None);
+        config.file_bytes = 64 * 1024;
+        config.batch_bytes_max = 16 * 1024;
+    }
+    config
 }
 
 /// Returns the configuration of a cluster for a seed.
@@ -99,6 +114,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         // Some nodes restart before the others have noticed that they were gone.
         down: [ms(1)..ms(8), ms(6)..lasts * 2, ms(6)..lasts * 2],
         relieve_every: (features.moves && r.chance(300)).then(|| ms(5)..ms(r.range(20..200))),
+        handoff_every: None,
         storm: r.chance(150),
         disk: DiskConfig {
             write: us(20 * speed)..us(150 * speed),

@@ -15,10 +15,13 @@ pub mod judge;
 pub mod plane;
 pub mod transactions;
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_shards::budgets::Budgets;
 use highwater_shards::log::journal::OnDamage;
-use highwater_shards::shard::{Fairness, Shard};
+use highwater_shards::log::storage::Owned;
+use highwater_shards::shard::{Fairness, Shard, ShardConfig};
 
 use crate::front::{SimFront, SimWire};
 pub use crate::net::{index_of, node_id};
@@ -41,10 +44,19 @@ impl Builder for ClusterBuilder {
 
     fn build(&mut self, plan: Plan<'_, SimFront>) -> Shard<SimFront> {
         let mut config = shard_config(&plan);
+        let own = plan.homes.placed.iter().filter(|(_, shard)| **shard == plan.shard);
+        config.storage.owned = Owned::Listed(Arc::new(own.map(|(&partition, _)| partition).collect()));
+        let shards = plan.config.shards[plan.node];
+        let make = |config: ShardConfig| {
+            let budgets = plan.budgets.get_or_insert_with(|| Budgets::new(shards, config.storage.clone()));
+            Shard::new(config, plan.front)
+                .with_homes(plan.homes)
+                .with_budgets(budgets)
+                .with_moves(true, false)
+        };
         if !plan.config.repairs() {
-            // Elections by quorum need the joined epochs, which only a shard that repairs reads back.
-            let (shard, by_quorum) = (Shard::new(config, plan.front), plan.config.quorum);
-            return if by_quorum { shard.with_repair(None) } else { shard };
+            // Elections need the joined epochs, which only a shard that repairs reads back.
+            return make(config).with_repair(None);
         }
         let mut r = Rng::new(plan.config.seed, "repair config", 0);
         let storage = &mut config.storage;
@@ -64,7 +76,7 @@ impl Builder for ClusterBuilder {
             (fairness.small_bytes, fairness.turn_bytes) = (record + 100, record * *r.pick(&[1, 10]));
             fairness.disk_window_bytes = Some(record * *r.pick(&[1, 10]));
         }
-        Shard::new(config, plan.front).with_repair(scrub_every).with_fairness(fairness)
+        make(config).with_repair(scrub_every).with_fairness(fairness)
     }
 
     fn to_look_into(machine: &Shard<SimFront>) -> Option<&Shard<SimFront>> {

@@ -39,6 +39,12 @@ pub fn assignment(image: &Image, id: PartitionId, config: &Config) -> Option<Ass
     })
 }
 
+fn simplified(view: &Image, config: &Config) -> Arc<Metadata> {
+    let local = view.local_shards();
+    let partitions = local.filter_map(|(id, shard)| Some((id, (shard, assignment(view, id, config)?))));
+    Arc::new(Metadata { revision: view.revision, partitions: partitions.collect() })
+}
+
 /// Converts a control plane message for delivery to a simulated shard.
 /// The conversion replaces the full cluster metadata (`Image`) with the simulator's simpler form.
 pub fn translated(message: FromControl<Arc<Image>, Reply>, config: &Config) -> ToShard {
@@ -48,12 +54,10 @@ pub fn translated(message: FromControl<Arc<Image>, Reply>, config: &Config) -> T
                 // A topic's settings do not go as low.
                 assign.iter_mut().for_each(|a| a.config.log = config.log(a.partition));
             }
-            let local = view.local_shards();
-            let partitions =
-                local.filter_map(|(id, shard)| Some((id, (shard, assignment(&view, id, config)?))));
-            let view = Arc::new(Metadata { revision, partitions: partitions.collect() });
-            FromControl::Delta { revision, view, assign, unassign }
+            FromControl::Delta { revision, view: simplified(&view, config), assign, unassign }
         }
+        FromControl::Placed(handoff, view) => FromControl::Placed(handoff, simplified(&view, config)),
+        FromControl::Handoff(handoff, order) => FromControl::Handoff(handoff, order),
         FromControl::Nodes(nodes) => FromControl::Nodes(nodes),
         FromControl::IsrRefused { partition, partition_epoch, refusal } => {
             FromControl::IsrRefused { partition, partition_epoch, refusal }

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use highwater::control::lease::Times;
-use highwater::control::{Control, ControlConfig, Input, KeepId, Output, Placements, ProposalId};
+use highwater::control::{Arrivals, Control, ControlConfig, Input, KeepId, Output, Placements, ProposalId};
 use highwater::metadata::command::RegisterNode;
 use highwater::metadata::image::{DiskId, Endpoint, FeatureLevel, Incarnation};
 use highwater::metadata::placement::Placement;
 use highwater::metadata::topic_config::TopicDefaults;
+use highwater_shards::handoff::{Arrival, Homes};
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
 use highwater_shards::mail::FromControl;
 use highwater_shards::time::Instant;
@@ -34,6 +35,8 @@ pub struct Host {
     pub awaits_entry: bool,
     /// The shard that owns each of the node's partitions. This survives a restart.
     placements: BTreeMap<PartitionId, ShardId>,
+    /// The notes of handoffs. They survive a restart too.
+    arrivals: BTreeMap<PartitionId, Arrival>,
     /// The id of the node's pending proposal to the metadata log, if any.
     /// A proposal is pending until the node learns its outcome.
     pub proposal: Option<ProposalId>,
@@ -55,7 +58,7 @@ pub enum Event {
         leader: Option<NodeId>,
     },
     /// Completes the disk write that persists ("keeps") changes to the partition-to-shard mapping.
-    Keep(KeepId, Placements),
+    Keep(KeepId, Placements, Arrivals),
 }
 
 /// The control plane settings that each simulation chooses when it starts a node.
@@ -80,6 +83,7 @@ impl Host {
             applied: 0,
             awaits_entry: false,
             placements: BTreeMap::new(),
+            arrivals: BTreeMap::new(),
             proposal: None,
             term: 0,
             clean: None,
@@ -115,7 +119,11 @@ impl Host {
             placement: settings.placement,
             seed,
         };
-        self.control = Some(Control::new(config, image));
+        self.control = Some(Control::new(config, image).with_arrivals(self.arrivals.clone()));
+    }
+
+    pub fn homes(&self) -> Homes {
+        Homes::new(self.placements.clone(), self.arrivals.clone())
     }
 
     pub fn end(&mut self) {
@@ -180,7 +188,13 @@ impl Host {
                 self.term = term;
                 Some(Input::Leadership { term, leader })
             }
-            Event::Keep(id, changes) => {
+            Event::Keep(id, changes, arrivals) => {
+                for (partition, arrival) in arrivals {
+                    match arrival {
+                        Some(arrival) => drop(self.arrivals.insert(partition, arrival)),
+                        None => drop(self.arrivals.remove(&partition)),
+                    }
+                }
                 for (partition, shard) in changes {
                     match shard {
                         Some(shard) => drop(self.placements.insert(partition, shard)),

@@ -158,7 +158,7 @@ impl World {
             Event::Arrive { origin, entry } => (2, origin.0, entry.commands.len() as u64),
             Event::Start { node } => (3, *node, 0),
             Event::Node(node, life, event) => match event {
-                ForNode::Host(host::Event::Keep(_, changes)) => (4, *node, changes.len() as u64),
+                ForNode::Host(host::Event::Keep(_, changes, _)) => (4, *node, changes.len() as u64),
                 ForNode::Host(event) => (5, *node, xxh3_64(format!("{event:?}").as_bytes())),
                 ForNode::ProposeIsr => (6, *node, u64::from(*life)),
                 ForNode::Deliver => (7, *node, u64::from(*life)),
@@ -250,7 +250,7 @@ impl World {
                 let kept = if !self.healing && self.rng.chance(50) {
                     host::Event::Input(Input::KeepFailed { id, reason: "disk full".to_owned() })
                 } else {
-                    host::Event::Keep(id, changes)
+                    host::Event::Keep(id, changes, Vec::new())
                 };
                 self.after(10, Event::Node(node, life, ForNode::Host(kept)));
             }
@@ -272,6 +272,9 @@ impl World {
                     ));
                 }
                 self.go(node);
+            }
+            Output::KeepWithArrivals { .. } | Output::Moved { .. } => {
+                unreachable!("no partition changes shards")
             }
             Output::Fatal(_) => unreachable!("the host has reported it"),
         }

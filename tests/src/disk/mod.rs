@@ -200,6 +200,12 @@ impl SimDisk {
         }
     }
 
+    /// Takes the partitions' folders from another shard's disk. On a real node, all shards see the same ones.
+    pub fn take_folders(&mut self, from: &mut Self) {
+        std::mem::swap(&mut self.folders, &mut from.folders);
+        self.changes = self.changes.max(from.changes);
+    }
+
     /// Accepts an operation. Returns its number and the time after which [`SimDisk::complete`] is to be called.
     ///
     /// # Errors

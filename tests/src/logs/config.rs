@@ -158,7 +158,8 @@ impl Config {
         let mut fixed = Rng::new(self.seed, "journal files", 0);
         let file_bytes = least + 4096 * *fixed.pick(&[0, 1, 4, 12]);
         let mut journal = JournalConfig::new(ShardId(0), Rng::new(self.seed, "journal", 0).draw());
-        journal.file_bytes = file_bytes;
+        // In some runs the larger batches need files of their own.
+        journal.file_bytes = if fixed.chance(150) { 8192 } else { file_bytes };
         journal.batch_bytes_max = usize::try_from(batch).expect("small");
         journal.chunk_bytes_max = *r.pick(&[4096, 8192, 16384]);
         journal.flush_interval =

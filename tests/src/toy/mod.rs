@@ -202,6 +202,7 @@ impl Toy {
             ShardMail::Answer { conn, token, answer } => {
                 self.session(now, conn, |front, cx, s| front.on_answer(cx, s, token, answer));
             }
+            ShardMail::Handoff(_) => unreachable!("toy shards keep their partitions"),
         }
     }
 
@@ -457,6 +458,8 @@ impl Toy {
             | FromControl::Nodes(_)
             | FromControl::IsrRefused { .. }
             | FromControl::Repair(_)
+            | FromControl::Handoff(..)
+            | FromControl::Placed(..)
             | FromControl::CatchUpLimit(_)
             | FromControl::Verified { .. }
             | FromControl::Lease { .. } => {}

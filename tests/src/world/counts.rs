@@ -59,4 +59,9 @@ counts! {
     /// Requests of elected replicas to pass the lead to a better log.
     handovers,
     deletions,
+    /// Replicas that moved to another shard of their node.
+    handoffs,
+    streams_at_the_end,
+    replicas_on_the_fullest_shard,
+    replicas_on_the_emptiest_shard,
 }

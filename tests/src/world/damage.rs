@@ -12,7 +12,7 @@ impl<B: Builder> World<B> {
     pub(super) fn damage(&mut self, node: usize) {
         let (is_running, nodes) = (self.net.node(node).up, self.config.nodes as u64);
         let shard = self.dice.fault.index(self.nodes[node].hosts.len());
-        let disk = &mut self.nodes[node].hosts[shard].disk;
+        let disk = &mut self.nodes[node].with_folders(shard).disk;
         let done = match self.config.damage {
             Some(Damage::OneNode(victim)) if victim == node => {
                 if self.dice.fault.chance(300) {

@@ -28,6 +28,11 @@ impl<B: Builder> World<B> {
         ConnId(self.places.len() as u64 - 1)
     }
 
+    pub(super) fn open_links(&self) -> u64 {
+        let is_open = |end: &End| end.open && self.net.is_life(end.node, end.life);
+        self.links.iter().filter(|link| link.ends.iter().all(is_open)).count() as u64
+    }
+
     fn both_ways(&self, a: usize, b: usize) -> bool {
         self.net.is_open(a, b) && self.net.is_open(b, a)
     }

@@ -16,8 +16,11 @@ mod links;
 mod nodes;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_shards::budgets::Budgets;
+use highwater_shards::handoff::Homes;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId};
 use highwater_shards::log::disk::OpNo;
 use highwater_shards::mail::ShardMail;
@@ -79,6 +82,9 @@ pub struct Plan<'a, F> {
     /// Seed for the shard's own randomness.
     pub seed: u64,
     pub front: F,
+    pub homes: Arc<Homes>,
+    /// What the node's shards share, once the first has made it.
+    pub budgets: &'a mut Option<Budgets>,
 }
 
 /// A scheduled event for one shard. The event applies only to the node incarnation for which it was scheduled.
@@ -277,6 +283,7 @@ impl<B: Builder> World<B> {
         self.counts.seeds_with_groups = u64::from(self.config.groups);
         self.judge.count(&mut self.counts);
         self.plane.count(&mut self.counts);
+        self.count_spread();
         for client in &self.clients {
             match &client.role {
                 Role::Producer(p) => {

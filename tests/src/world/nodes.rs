@@ -1,6 +1,7 @@
 //! Runs the shards of the nodes, carries out their outputs, and starts and ends nodes.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_shards::ids::{ConnId, ShardId};
@@ -43,6 +44,8 @@ pub(super) struct Host<B: Builder> {
 
 pub(super) struct Node<B: Builder> {
     pub hosts: Vec<Host<B>>,
+    /// The shard whose disk has the partitions' folders, if the shards share them.
+    holder: Option<usize>,
     /// The node's scheduled crash, as (event count, kind of crash).
     /// The node crashes when the run reaches that count. Every input or output of any shard is one event.
     pub doom: Option<(u64, Crash)>,
@@ -76,12 +79,24 @@ impl<B: Builder> Node<B> {
         };
         Self {
             hosts: (0..config.shards[node]).map(host).collect(),
+            holder: None,
             doom: config.crash_at.filter(|_| node == 0),
             fatal_expected: false,
             slow_until: Instant::ZERO,
             disk_resumes: Instant::ZERO,
             full_until: Instant::ZERO,
         }
+    }
+
+    /// Returns a shard's host, with a disk that shows the folders of all shards if they share them.
+    pub fn with_folders(&mut self, shard: usize) -> &mut Host<B> {
+        if let Some(holder) = &mut self.holder
+            && let Ok([from, to]) = self.hosts.get_disjoint_mut([*holder, shard])
+        {
+            to.disk.take_folders(&mut from.disk);
+            *holder = shard;
+        }
+        &mut self.hosts[shard]
     }
 
     /// Returns whether an injected disk error could have caused this fatal error.
@@ -106,7 +121,8 @@ impl<B: Builder> Node<B> {
     fn end(&mut self, crash: Crash, rot: bool) {
         self.doom = None;
         self.fatal_expected = false;
-        for host in &mut self.hosts {
+        for shard in 0..self.hosts.len() {
+            let host = self.with_folders(shard);
             host.machine = None;
             host.inbox.clear();
             host.saying.clear();
@@ -126,7 +142,7 @@ impl<B: Builder> Node<B> {
 
 impl<B: Builder> World<B> {
     pub(super) fn host(&mut self, node: usize, shard: ShardId) -> &mut Host<B> {
-        &mut self.nodes[node].hosts[usize::from(shard.0)]
+        self.nodes[node].with_folders(shard.0.into())
     }
 
     /// Returns the kind of the node's scheduled crash if the crash must happen now, and `None` otherwise.
@@ -184,7 +200,7 @@ impl<B: Builder> World<B> {
     fn wake(&mut self, node: usize, shard: ShardId) -> Verdict {
         let clock = self.net.clock(node, self.now);
         self.trace.at_node(node_id(node).0);
-        let host = &mut self.nodes[node].hosts[usize::from(shard.0)];
+        let host = self.nodes[node].with_folders(shard.0.into());
         host.waking = false;
         if !self.net.runs(node, self.now) || host.stalled_until > self.now {
             self.schedule_wake(node, shard);
@@ -345,9 +361,14 @@ impl<B: Builder> World<B> {
         self.counts.lives += 1;
         self.trace.note(self.now, &format!("node {} starts, life {life}", node_id(node)));
         self.judge.on_start(node, life);
+        let (homes, mut budgets) = (self.plane.homes(node), None);
+        if homes.is_some() {
+            self.nodes[node].holder.get_or_insert(0);
+        }
+        let homes = Arc::new(homes.unwrap_or_default());
         for shard in self.shards(node) {
-            let seed = self.dice.machine.draw();
-            let plan = Plan { config: &self.config, node, shard, seed, front: self.wire.front() };
+            let (seed, front, homes) = (self.dice.machine.draw(), self.wire.front(), Arc::clone(&homes));
+            let plan = Plan { config: &self.config, node, shard, seed, front, homes, budgets: &mut budgets };
             let mut machine = self.builder.build(plan);
             machine.set_wall_clock(
                 self.net.clock(node, self.now),
@@ -363,6 +384,20 @@ impl<B: Builder> World<B> {
             self.after(soon, Event::Stop(node, life));
         }
         Ok(())
+    }
+
+    /// Counts the open streams, and the replicas of the fullest and the emptiest shard.
+    pub(super) fn count_spread(&mut self) {
+        let replicas_of = |node: usize| {
+            let mut replicas = vec![0; self.nodes[node].hosts.len()];
+            let placed = self.plane.homes(node).unwrap_or_default().placed;
+            placed.values().for_each(|shard| replicas[usize::from(shard.0)] += 1);
+            replicas
+        };
+        let replicas: Vec<u64> = (0..self.config.nodes).flat_map(replicas_of).collect();
+        self.counts.replicas_on_the_fullest_shard = replicas.iter().copied().max().unwrap_or(0);
+        self.counts.replicas_on_the_emptiest_shard = replicas.iter().copied().min().unwrap_or(0);
+        self.counts.streams_at_the_end = self.open_links();
     }
 
     /// Stops the node cleanly.

@@ -63,6 +63,40 @@ pub struct LogState {
     pub ledger: Option<Box<Ledger>>,
 }
 
+/// The value of [`LogState::cleaned`] that marks a departure. No log has it, since `cleaned <= end`.
+const DEPARTED: Offset = Offset(i64::MAX as u64);
+
+impl LogState {
+    /// Returns the record of a deleted log, whose last journal entry is at `lsn`. It looks like an empty log.
+    pub(crate) fn tomb(partition: PartitionId, lsn: Lsn) -> Self {
+        Self {
+            partition,
+            moved: lsn,
+            noted: lsn,
+            start: Offset::ZERO,
+            end: Offset::ZERO,
+            high_watermark: Offset::ZERO,
+            cleaned: Offset::ZERO,
+            segments: Vec::new(),
+            epochs: Vec::new(),
+            producers: Vec::new(),
+            superseded: Vec::new(),
+            ledger: None,
+        }
+    }
+
+    /// Like [`Self::tomb`], for a log that went to another shard. Its files are that shard's.
+    pub(crate) fn departure(partition: PartitionId, lsn: Lsn) -> Self {
+        Self { cleaned: DEPARTED, ..Self::tomb(partition, lsn) }
+    }
+
+    /// Whether this is no log, but says that the partition went to another shard.
+    #[doc(hidden)]
+    pub fn is_departure(&self) -> bool {
+        self.cleaned == DEPARTED && self.end == Offset::ZERO
+    }
+}
+
 /// What a log is known to lack.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::chunk::{CHUNK_BYTES_MAX, CHUNK_HEADER_BYTES, ENTRY_HEADER_BYTES, sectors};
+use super::chunk::CHUNK_BYTES_MAX;
 use crate::ids::ShardId;
 use crate::log::disk::SECTOR;
 
@@ -31,7 +31,7 @@ pub struct JournalConfig {
     pub new_journal: u64,
     /// Size of a journal file in bytes, a multiple of [`SECTOR`].
     pub file_bytes: u64,
-    /// Maximum size of an appended batch, in bytes. A batch of this size must fit into one journal file.
+    /// Maximum size of an appended batch, in bytes. A batch that exceeds a journal file gets a larger one.
     pub batch_bytes_max: usize,
     /// Soft limit on the size of one journal write, in bytes; a multiple of [`SECTOR`]. A single large batch may exceed
     /// the limit.
@@ -81,10 +81,6 @@ impl JournalConfig {
             (self.chunk_bytes_max + self.batch_bytes_max) as u64 <= CHUNK_BYTES_MAX / 2,
             "the length of a chunk fits 31 bits"
         );
-        let largest = CHUNK_HEADER_BYTES + ENTRY_HEADER_BYTES + self.batch_bytes_max;
-        assert!(
-            (SECTOR + sectors(largest)) as u64 <= self.file_bytes,
-            "the largest batch fits a journal file"
-        );
+        assert!(self.file_bytes >= 2 * sector, "a journal file holds its header and a chunk");
     }
 }

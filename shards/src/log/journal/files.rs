@@ -87,6 +87,8 @@ pub(super) struct Files {
     /// File numbers whose name may already be taken by an unusable file. These files must be created with
     /// [`DiskOp::Prepare`], which replaces an existing file. Recycling cannot replace a file.
     misfits: BTreeSet<FileNo>,
+    /// The sizes of the files that must be made larger than the others, because they begin with a large batch.
+    enlarged: BTreeMap<FileNo, u64>,
     making: Option<Making>,
     removing: Option<(OpNo, FileNo)>,
     /// When to retry a failed file creation; `None` if the last attempt succeeded. No new file becomes available until
@@ -99,6 +101,7 @@ struct Making {
     op: OpNo,
     file: FileNo,
     way: Way,
+    bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -133,6 +136,7 @@ impl Files {
             announced: VecDeque::new(),
             free_below: FileNo(0),
             misfits,
+            enlarged: BTreeMap::new(),
             making: None,
             removing: None,
             again_at: None,
@@ -150,7 +154,16 @@ impl Files {
 
     /// Returns the size in bytes of a file that exists or will be created.
     pub fn size_of(&self, file: FileNo) -> u64 {
-        self.ready.get(&file).copied().unwrap_or(self.bytes)
+        self.ready.get(&file).or(self.enlarged.get(&file)).copied().unwrap_or(self.bytes)
+    }
+
+    /// Has a file that holds no chunk yet made again with `bytes`, if it is smaller.
+    pub fn enlarge(&mut self, file: FileNo, bytes: u64) {
+        if self.size_of(file) < bytes {
+            self.ready.remove(&file);
+            self.misfits.insert(file);
+            self.enlarged.insert(file, bytes.next_multiple_of(self.bytes));
+        }
     }
 
     pub fn oldest(&self) -> FileNo {
@@ -258,17 +271,15 @@ impl Files {
             && self.again_at.is_none_or(|at| at <= now)
             && let Some(way) = self.way_to_make(file)
         {
-            let op = ops.next();
-            self.making = Some(Making { op, file, way });
+            let (op, size) = (ops.next(), self.size_of(file));
+            self.making = Some(Making { op, file, way, bytes: size });
             return Some(match way {
                 Way::Recycle(from) => {
                     self.spares.remove(&from);
                     DiskOp::Recycle { op, from, to: file }
                 }
-                Way::Prepare if self.is_adopting || self.was_late => {
-                    DiskOp::Allocate { op, file, size: self.bytes }
-                }
-                Way::Prepare => DiskOp::Prepare { op, file, size: self.bytes },
+                Way::Prepare if self.is_adopting || self.was_late => DiskOp::Allocate { op, file, size },
+                Way::Prepare => DiskOp::Prepare { op, file, size },
             });
         }
         if self.removing.is_none()
@@ -333,16 +344,18 @@ impl Files {
 
     /// Handles the result of creating or recycling a file.
     pub fn on_made(&mut self, now: Instant, op: OpNo, result: Result<(), DiskError>) {
-        let Making { op: making, file, way } =
+        let Making { op: making, file, way, bytes } =
             self.making.take().expect("each file is made once and answered once");
         assert_eq!(making, op, "one file at a time is made");
         match (result, way) {
             (Err(DiskError::NotReusable), Way::Recycle(from)) => {
                 self.spares.insert(from, UNUSABLE);
             }
+            (Ok(()), _) if bytes < self.size_of(file) => {}
             (Ok(()), _) => {
                 self.misfits.remove(&file);
-                self.ready.insert(file, self.bytes);
+                self.enlarged.remove(&file);
+                self.ready.insert(file, bytes);
                 self.again_at = None;
             }
             (Err(error), _) => {

@@ -304,6 +304,7 @@ impl Writer {
         };
         let end = at.position + sectors(len) as u64;
         self.files.is_ready(at.file)
+            && end + if at.position == 0 { SECTOR as u64 } else { 0 } <= self.files.size_of(at.file)
             && (self.files.is_ready(FileNo(at.file.0 + 1)) || end + kept <= self.files.size_of(at.file))
     }
 
@@ -314,8 +315,7 @@ impl Writer {
         if let Some(open) = &self.open {
             at = LogPosition { file: open.at.file, position: open.at.position + sectors(open.len) as u64 };
         }
-        let lead = if at.position == 0 { SECTOR } else { 0 };
-        if at.position + (lead + sectors(len)) as u64 > self.files.size_of(at.file) {
+        if at.position > 0 && at.position + sectors(len) as u64 > self.files.size_of(at.file) {
             at = LogPosition { file: FileNo(at.file.0 + 1), position: 0 };
         }
         at
@@ -328,8 +328,10 @@ impl Writer {
         let lead = if place.position == 0 { SECTOR } else { 0 };
         let at = LogPosition { file: place.file, position: place.position + lead as u64 };
         let len_min = sectors(CHUNK_HEADER_BYTES + need);
+        if lead > 0 {
+            self.files.enlarge(at.file, (lead + len_min) as u64);
+        }
         let left = usize::try_from(self.files.size_of(at.file) - at.position).unwrap_or(usize::MAX);
-        assert!(len_min <= left, "a chunk of the largest batch fits a file");
         let len_max = self.config.chunk_bytes_max.max(len_min).min(left / SECTOR * SECTOR);
         let len_max = self.blocks.begin(lead + len_min, lead + len_max) - lead;
         let block = self.blocks.current();

@@ -208,6 +208,9 @@ impl Storage {
             return copy_all;
         };
         let Some(first) = log.tail.get(log.tail_moved).map(|batch| batch.lsn.chunk) else { return copy_all };
+        if self.handoffs.is_leaving(slot) {
+            return copy_all;
+        }
         // The first segment creates the folder. A note that cannot be applied early needs the batches before it.
         if log.segments.is_empty() || (!log.notes.is_empty() && log.early_start(u64::MAX).is_none()) {
             return copy_all;
@@ -228,7 +231,7 @@ impl Storage {
             return Route::Copy(begin - 1);
         }
         // After a truncation or a drop, the file may hold the same offsets twice.
-        let cut = self.tombs.get(&log.partition).map_or(log.cut, |&dropped| dropped.max(log.cut));
+        let cut = self.removals.tombs.get(&log.partition).map_or(log.cut, |&dropped| dropped.max(log.cut));
         if cut.chunk >= begin {
             return Route::Copy(end);
         }
@@ -244,7 +247,7 @@ impl Storage {
     fn has_room_to_wait(&self) -> bool {
         let Some(journal) = &self.journal else { return false };
         self.stop == Stop::No
-            && !self.is_pressed
+            && !self.moves.is_pressed
             && self.memory.bytes() <= self.config.tail_bytes_max.max(self.config.unmoved_bytes_max)
             && self.unmoved_bytes <= self.config.unmoved_bytes_soft + journal.stats().unflushed_bytes
             && journal.live_bytes() < self.config.journal_bytes_max / 2

@@ -23,7 +23,6 @@ use super::{Noted, RepairEvent, Stop, Storage, StorageEvent, UnderWay};
 use crate::ids::{Offset, PartitionId};
 use crate::log::checkpoint::{Damage, Encoder, LogState, Resume};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
-use crate::log::segment::SegmentMeta;
 use crate::log::{FatalReason, Lsn, Slot};
 use crate::time::Instant;
 
@@ -94,9 +93,9 @@ pub(super) struct Checkpoints {
 
 /// A segment that compaction has replaced and that waits to be removed.
 #[derive(Clone, Copy, Debug)]
-struct Doomed {
-    name: SegmentName,
-    end: Offset,
+pub(super) struct Doomed {
+    pub name: SegmentName,
+    pub end: Offset,
 }
 
 #[derive(Debug, Default)]
@@ -175,9 +174,14 @@ impl Checkpoints {
         self.is_needed = true;
     }
 
-    /// Asks for a checkpoint that begins after this call.
-    pub fn want(&mut self) {
-        self.wanted = Some(self.number + 1);
+    /// Asks for a checkpoint that begins after this call, and returns its number.
+    pub fn want(&mut self) -> u64 {
+        *self.wanted.insert(self.number + 1)
+    }
+
+    /// Whether the checkpoint in progress is syncing the files of this log.
+    pub fn is_syncing_log(&self, slot: Slot) -> bool {
+        matches!(&self.state, State::Syncing(syncing) if syncing.failed || syncing.open.contains_key(&slot))
     }
 
     pub fn is_wanted(&self) -> bool {
@@ -240,6 +244,12 @@ impl Checkpoints {
             taken.extend(names.extract_if(.., is_taken).map(|old| old.name));
         }
         taken.into_iter().flat_map(|name| [FileName::Segment(name), FileName::Index(name)])
+    }
+
+    /// Returns the partition's replaced files, which this shard then does not remove.
+    pub fn take_all_doomed(&mut self, partition: PartitionId) -> Vec<Doomed> {
+        let lists = [&mut self.doomed, &mut self.removable].into_iter();
+        lists.flat_map(|all| all.extract_if(.., |old| old.name.partition == partition)).collect()
     }
 
     /// Returns the time at which a checkpoint must be forced, so that files replaced by compaction can be removed.
@@ -315,7 +325,8 @@ impl Storage {
     /// Whether the checkpoint may begin its syncs. Only the final checkpoint of a clean shutdown must wait, until all
     /// file operations have ended. The next startup relies on finding no stray files.
     fn may_sync(&self) -> bool {
-        !self.checkpoints.is_last || (self.untidy.is_empty() && self.works == 0 && self.removing.is_empty())
+        !self.checkpoints.is_last
+            || (self.moves.untidy.is_empty() && self.moves.works == 0 && self.removals.removing.is_empty())
     }
 
     /// Returns the time at which the next checkpoint is due if nothing more is appended.
@@ -412,7 +423,7 @@ impl Storage {
         let is_replaced = self.checkpoints.replaced.contains(&log.partition);
         if log.is_hidden && log.dropped.is_none() {
             // The log is dropped, so its entries so far are obsolete, although the journal does not hold the note yet.
-            self.tombs.insert(log.partition, log.last);
+            self.removals.tombs.insert(log.partition, log.last);
         }
         // If a log was truncated to nothing, its folder must be synced before the journal
         // releases the truncation. Otherwise the removed segments could come back.
@@ -481,7 +492,7 @@ impl Storage {
         match self.log(slot) {
             Some(log) if log.is_hidden && log.dropped.is_none() => {
                 let (partition, last) = (log.partition, log.last);
-                self.tombs.insert(partition, last);
+                self.removals.tombs.insert(partition, last);
                 self.log_mut(slot).expect("it was just found").checkpointed = 0;
                 return;
             }
@@ -523,19 +534,27 @@ impl Storage {
     /// to that position. In the checkpoint file, the marker has the same format as the state of an empty log.
     fn encode_tombs(&mut self, encoder: &mut Encoder, noted: &mut Lsn) {
         let number = self.checkpoints.number;
-        let unnoted = self.undropped.iter().filter_map(|&slot| self.log(slot));
+        let unnoted = self.removals.undropped.iter().filter_map(|&slot| self.log(slot));
         let unnoted: BTreeSet<PartitionId> = unnoted.map(|log| log.partition).collect();
-        for (&partition, &lsn) in &self.tombs {
-            // After a clean stop nothing is replayed. So only the
-            // drops that the journal does not hold must be recorded.
-            if self.checkpoints.is_last && !unnoted.contains(&partition) {
+        let last_file = self.journal.as_ref().and_then(|journal| journal.resume_from(journal.last_lsn()));
+        for (&partition, &lsn) in &self.removals.tombs {
+            // After a clean stop, a crash replays only from the start of the last file.
+            // So only the drops and departures that the journal does not hold must be recorded.
+            let is_past = matches!(last_file, Some(Resume::From { sequence, .. }) if lsn.chunk < sequence);
+            let has_departed = !is_past && self.handoffs.departed.contains(&partition);
+            if self.checkpoints.is_last && !unnoted.contains(&partition) && !has_departed {
                 continue;
             }
             let log = self.by_id.get(&partition).and_then(|&slot| self.log(slot));
             let is_encoded = log.is_some_and(|log| log.checkpointed == number)
                 || self.checkpoints.replaced.contains(&partition);
             if !is_encoded {
-                encoder.log(&tomb(partition, lsn));
+                let record = if self.handoffs.departed.contains(&partition) {
+                    LogState::departure
+                } else {
+                    LogState::tomb
+                };
+                encoder.log(&record(partition, lsn));
                 *noted = (*noted).max(lsn);
             }
         }
@@ -666,8 +685,16 @@ impl Storage {
         let first_chunk = match resume {
             Resume::From { sequence, .. } | Resume::Clean { sequence, .. } => sequence,
         };
-        let removing = &self.removing;
-        self.tombs.retain(|partition, lsn| lsn.chunk >= first_chunk || removing.contains_key(partition));
+        let removing = &self.removals.removing;
+        // The next checkpoint may resume at the start of this file. No entry there says that a log has departed.
+        let (departed, may_go_back) = (&self.handoffs.departed, matches!(resume, Resume::Clean { .. }));
+        self.removals.tombs.retain(|partition, lsn| {
+            lsn.chunk >= first_chunk
+                || removing.contains_key(partition)
+                || (may_go_back && departed.contains(partition))
+        });
+        self.handoffs.departed.retain(|partition| self.removals.tombs.contains_key(partition));
+        self.handoffs.on_checkpoint(self.checkpoints.number);
         for slot in std::mem::take(&mut self.checkpoints.compacted) {
             let Some(log) = self.log_mut(slot) else { continue };
             log.cleaned_stored = log.cleaned_stored.max(log.cleaned_storing);
@@ -695,23 +722,6 @@ pub(super) fn state_of(log: &Log) -> LogState {
         high_watermark: Offset::ZERO,
         cleaned: log.cleaned,
         segments: log.segments.clone(),
-        epochs: Vec::new(),
-        producers: Vec::new(),
-        superseded: Vec::new(),
-        ledger: None,
-    }
-}
-
-fn tomb(partition: PartitionId, lsn: Lsn) -> LogState {
-    LogState {
-        partition,
-        moved: lsn,
-        noted: lsn,
-        start: Offset::ZERO,
-        end: Offset::ZERO,
-        high_watermark: Offset::ZERO,
-        cleaned: Offset::ZERO,
-        segments: Vec::<SegmentMeta>::new(),
         epochs: Vec::new(),
         producers: Vec::new(),
         superseded: Vec::new(),

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use super::checkpoints::state_of;
 use super::{Noted, RepairEvent, Stop, Storage, StorageEvent, UnderWay};
+use crate::budgets::Pacer;
 use crate::ids::Offset;
 use crate::log::compaction::{Cleaning, Done, Due, Failure, Job, Outcome, Sealed, due};
 use crate::log::disk::{DiskError, DiskEvent, FileName, OpNo, SegmentName};
@@ -91,6 +92,8 @@ struct Bandwidth {
     per_second: u64,
     tokens: u64,
     refilled: Instant,
+    /// Holds all shards of the node to the rate, and the end of this shard's rest.
+    shared: Option<(Pacer, Instant)>,
 }
 
 const SECOND: u128 = Duration::from_secs(1).as_nanos();
@@ -120,16 +123,25 @@ impl Bandwidth {
 
     fn take_slice(&mut self, now: Instant) -> bool {
         self.refill(now);
-        let is_there = self.tokens >= SLICE_BYTES;
+        let is_there = self.tokens >= SLICE_BYTES && self.rests_until() <= now;
         if is_there {
             self.tokens -= SLICE_BYTES;
+            let time = self.time_for(SLICE_BYTES, true);
+            if let Some((pacer, until)) = &mut self.shared {
+                let burst = Instant::ZERO + Duration::from_secs(1) / BURST_PER_SECOND as u32;
+                *until = Instant::ZERO + pacer.reserve(now, time).since(burst);
+            }
         }
         is_there
     }
 
     /// Returns the time at which there are enough tokens for `SLICE_BYTES` of work.
     fn slice_at(&self) -> Instant {
-        self.refilled + self.time_for(SLICE_BYTES.saturating_sub(self.tokens), true)
+        (self.refilled + self.time_for(SLICE_BYTES.saturating_sub(self.tokens), true)).max(self.rests_until())
+    }
+
+    fn rests_until(&self) -> Instant {
+        self.shared.as_ref().map_or(Instant::ZERO, |(_, until)| *until)
     }
 }
 
@@ -143,9 +155,18 @@ impl Compactions {
             places: BTreeMap::new(),
             damaged: BTreeMap::new(),
             held: Vec::new(),
-            bandwidth: Bandwidth { per_second: bytes_per_second, tokens: 0, refilled: Instant::ZERO },
+            bandwidth: Bandwidth {
+                per_second: bytes_per_second,
+                tokens: 0,
+                refilled: Instant::ZERO,
+                shared: None,
+            },
             is_turn_over: false,
         }
+    }
+
+    pub fn share(&mut self, pacer: Pacer) {
+        self.bandwidth.shared = Some((pacer, Instant::ZERO));
     }
 
     pub fn is_busy(&self) -> bool {
@@ -291,6 +312,9 @@ impl Storage {
         }
         let has_holes = self.damage(slot).is_some_and(|damage| !damage.holes.is_empty());
         if has_holes || noted.derived_end(slot).is_some() || self.is_rewriting(slot) {
+            return Look::Nothing;
+        }
+        if self.handoffs.is_leaving(slot) {
             return Look::Nothing;
         }
         let damaged = self.compactions.damaged.get(&slot);
@@ -565,6 +589,13 @@ impl Storage {
         if !self.under_way.values().any(|what| is_removal(what, Some(name.partition))) {
             self.resume_held();
         }
+    }
+
+    /// Whether a compaction of the log, or the removal of what one has replaced, is under way.
+    pub(super) fn is_cleaning_up_after(&self, slot: Slot) -> bool {
+        self.compactions.job.as_ref().is_some_and(|job| job.slot == slot)
+            || self.is_rewriting(slot)
+            || self.under_way.values().any(|what| is_removal(what, self.partition(slot)))
     }
 
     /// Whether shutdown must still wait for a compaction, or for the removal of replaced files.

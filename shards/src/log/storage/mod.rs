@@ -21,6 +21,8 @@
 //! A storage that repairs ([`Storage::repair`]) knows what each log lacks (`damage.rs`). Recovery (`salvage.rs`) and the
 //! scrubber (`scrub.rs`) find that out, and the damaged segments are written anew (`rewrites.rs`).
 //!
+//! A log can go to the storage of another shard while it runs (`handoff.rs`, `homes.rs`).
+//!
 //! A *note* is a journal entry that truncates a log, advances the log start offset, or deletes the log.
 //!
 //! A checkpoint takes these steps:
@@ -47,7 +49,10 @@ mod api;
 mod checkpoints;
 mod compaction;
 mod damage;
+mod handoff;
+mod homes;
 mod index;
+mod loan;
 mod log;
 mod marks;
 mod memory;
@@ -55,6 +60,7 @@ mod moves;
 mod reads;
 mod rebuild;
 mod recovery;
+mod removal;
 mod retention;
 mod returns;
 mod rewrites;
@@ -68,7 +74,7 @@ mod tests;
 mod work;
 mod writes;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 pub use super::reader::ReadFault;
@@ -95,10 +101,16 @@ use super::adopted::{Progress, Views};
 use adoption::Adoptions;
 use checkpoints::Checkpoints;
 use compaction::Compactions;
+pub(crate) use handoff::Detached;
+use handoff::Handoffs;
+use loan::Loan;
 use log::{Log, TailBatch};
 use memory::Memory;
+use moves::Moves;
 use reads::Reads;
 use recovery::Recovery;
+use removal::Removals;
+use retention::Retention;
 use returns::ReturnStep;
 use rewrites::Rewriting;
 use scrub::Scrubber;
@@ -119,47 +131,24 @@ pub struct Storage {
     memory: Memory,
     /// Size of all batches that are not yet written to a segment, in bytes.
     unmoved_bytes: u64,
-    /// Whether the last append found no room, because too many bytes were waiting to be written to segments. While the
-    /// flag is set, segment writes run at full speed.
-    is_pressed: bool,
     /// Every journal chunk up to this sequence number is durable.
     flushed: u64,
-    /// Logs that have journal entries not yet applied to their segments, and no file update in progress. The logs are
-    /// sorted by the position of their first unapplied entry.
-    waiting: BTreeSet<(Lsn, Slot)>,
-    /// Logs that have journal entries not yet applied to their segments, and a file update in progress or suspended.
-    /// The logs are sorted by the position of their first unapplied entry.
-    busy: BTreeSet<(Lsn, Slot)>,
-    /// Queue of logs that are due to have journal entries applied to their segments. Only durable entries may be
-    /// applied, so each log is paired with the sequence number of the journal write to wait for.
-    ripe: VecDeque<(u64, Slot)>,
-    /// Logs whose folders must still be searched for leftover files.
-    untidy: VecDeque<Slot>,
-    /// Number of leftover files that were removed or truncated, and that no log line has reported yet.
-    leftovers: usize,
     /// Whether the previous run shut down cleanly. If so, the folders hold exactly the files that the
     /// checkpoint references.
     is_clean_start: bool,
-    /// Logs whose segment writes and other file updates are suspended, because the journal is still being replayed or
-    /// has failed to create its next file.
-    parked: Vec<Slot>,
-    /// Partitions whose folder is being removed.
-    removing: BTreeMap<PartitionId, Removing>,
-    /// Tombstones: for each dropped partition, the position of its last journal entry. A tombstone is kept as long as
-    /// the journal may hold entries of the dropped log.
-    tombs: BTreeMap<PartitionId, Lsn>,
-    /// Deleted logs whose deletion is not yet recorded in the journal. Each log waits for the journal to accept its
-    /// [`Note::Dropped`] entry.
-    undropped: VecDeque<Slot>,
-    /// Number of logs with work in progress on their files.
-    works: usize,
     under_way: Map<OpNo, UnderWay>,
     last_op: u64,
     ops: VecDeque<DiskOp>,
     events: VecDeque<StorageEvent>,
+    moves: Moves,
+    retention: Retention,
+    removals: Removals,
     checkpoints: Checkpoints,
     compactions: Compactions,
     adoptions: Adoptions,
+    handoffs: Handoffs,
+    /// What the shard borrows from the others, if there are any.
+    loan: Option<Box<Loan>>,
     /// Whether damage is noted and repaired. Otherwise it fails the read or the recovery that meets it.
     repairs: bool,
     /// What the logs lack. Whole logs have no entry.
@@ -171,19 +160,10 @@ pub struct Storage {
     unreported: Option<Box<StorageReport>>,
     scrubber: Scrubber,
     rewriting: Option<Box<Rewriting>>,
-    /// Deleted segments whose files are queued for reuse by the journal, or else for removal. Only segments that began
-    /// as journal files qualify. The queue is processed one file at a time.
-    returns: VecDeque<(Slot, SegmentName)>,
     views: Views,
     /// Follow-up disk reads that are ready to be issued. One read of a segment can take several disk reads if the
     /// segment is a hard-linked journal file.
     view_reads: VecDeque<DiskOp>,
-    /// For each log, the time at which its first segment expires, in ms since the epoch.
-    expiries: BTreeSet<(i64, Slot)>,
-    /// For each log that waits for a roll, the time at which that is due, in ms since the epoch.
-    rolls: BTreeSet<(i64, Slot)>,
-    /// Logs to check against their retention limits.
-    oversized: VecDeque<Slot>,
     reader: Reader,
     reads: Reads,
     /// Retry time after a disk-full error. Until then, no segment write, compaction or checkpoint begins.
@@ -212,20 +192,6 @@ enum Stop {
     Settling,
 }
 
-/// The deleted logs of one partition whose files still have to be removed.
-///
-/// There can be several, because a partition can be recreated and deleted again before the first removal finishes. The
-/// logs share one folder path, so they are processed in order.
-#[derive(Default, Debug)]
-struct Removing {
-    /// The deleted logs in removal order, oldest first. A partition that was recreated and deleted again has several.
-    /// `None` stands for a folder left over from an earlier run.
-    logs: VecDeque<Option<Slot>>,
-    /// The partition's new log, if the partition was recreated. The new log writes no files until the old folders are
-    /// removed.
-    waits: Option<Slot>,
-}
-
 /// The purpose of a disk operation in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum UnderWay {
@@ -247,6 +213,8 @@ enum UnderWay {
     RemoveOld(SegmentName),
     SyncFile(Slot, FileName),
     SyncFolder(Slot),
+    /// Syncs a file of a log that is about to leave the shard, or with `None` its folder.
+    SyncLeaving(Slot, Option<FileName>),
     Replace,
     Recovery,
     Scrub,
@@ -281,38 +249,28 @@ impl Storage {
             journal: None,
             memory: Memory::default(),
             unmoved_bytes: 0,
-            is_pressed: false,
             flushed: 0,
-            waiting: BTreeSet::new(),
-            busy: BTreeSet::new(),
-            ripe: VecDeque::new(),
-            untidy: VecDeque::new(),
-            leftovers: 0,
             is_clean_start: false,
-            parked: Vec::new(),
-            removing: BTreeMap::new(),
-            tombs: BTreeMap::new(),
-            undropped: VecDeque::new(),
-            works: 0,
             under_way: Map::default(),
             last_op: 0,
             ops: VecDeque::new(),
             events: VecDeque::new(),
+            moves: Moves::default(),
+            retention: Retention::default(),
+            removals: Removals::default(),
             checkpoints: Checkpoints::default(),
             compactions: Compactions::new(config.compaction_bytes_per_second),
             adoptions: Adoptions::default(),
+            handoffs: Handoffs::default(),
+            loan: None,
             repairs: false,
             damaged: BTreeMap::new(),
             has_lost_logs: false,
             unreported: None,
             scrubber: Scrubber::default(),
             rewriting: None,
-            returns: VecDeque::new(),
             views: Views::new(config.reader.read_bytes, config.reader.ahead_bytes_max / 4),
             view_reads: VecDeque::new(),
-            expiries: BTreeSet::new(),
-            rolls: BTreeSet::new(),
-            oversized: VecDeque::new(),
             reader: Reader::new(config.reader),
             reads: Reads::default(),
             no_space_until: None,
@@ -382,7 +340,7 @@ impl Storage {
             self.reconsider(slot);
         }
         self.note_expiry(slot);
-        self.oversized.push_back(slot);
+        self.retention.oversized.push_back(slot);
     }
 
     /// Appends one whole, validated batch, with `base` and `epoch`
@@ -421,6 +379,7 @@ impl Storage {
             bytes: placed.bytes,
         };
         self.adoptions.on_appended(slot, batch.lsn, len);
+        self.loan.iter_mut().for_each(|loan| loan.on_appended(now, len));
         self.keep(slot, batch);
         Ok(placed.marker)
     }
@@ -436,7 +395,7 @@ impl Storage {
         let is_new = log.key.is_none();
         let is_first = log.segments.is_empty() && log.expiry_ms.is_none() && log.config.delete;
         if is_ripe {
-            self.ripe.push_back((lsn.chunk, slot));
+            self.moves.ripe.push_back((lsn.chunk, slot));
         }
         if is_new {
             self.rekey(slot);
@@ -488,7 +447,7 @@ impl Storage {
         let journal = self.journal.as_ref().ok_or(AppendRefused::NotReady)?;
         let has_room =
             self.unmoved_bytes == 0 || self.unmoved_bytes + len + reserved <= self.config.unmoved_bytes_max;
-        self.is_pressed = !has_room;
+        self.moves.is_pressed = !has_room;
         let live_max =
             self.config.journal_bytes_max - reserved.min(reserves * (self.config.journal_bytes_max / 16));
         if has_room && journal.live_bytes() < live_max && !self.checkpoints.is_needed() {
@@ -537,7 +496,7 @@ impl Storage {
                 log.is_hidden = true;
                 let partition = log.partition;
                 self.by_id.remove(&partition);
-                self.undropped.push_back(slot);
+                self.removals.undropped.push_back(slot);
             }
         }
         Ok(())
@@ -566,12 +525,12 @@ impl Storage {
         }
         let was_checkpointed = log.checkpointed;
         self.unmoved_bytes -= gone;
-        self.ripe.push_back((lsn.chunk, slot));
+        self.moves.ripe.push_back((lsn.chunk, slot));
         // The note may free space, and what waits before it needs little.
         if self.is_running()
-            && let Some(at) = self.parked.iter().position(|&parked| parked == slot)
+            && let Some(at) = self.moves.parked.iter().position(|&parked| parked == slot)
         {
-            self.parked.swap_remove(at);
+            self.moves.parked.swap_remove(at);
             self.resume_work(slot);
         }
         self.rekey(slot);
@@ -579,8 +538,9 @@ impl Storage {
             if self.by_id.get(&partition) == Some(&slot) {
                 self.by_id.remove(&partition);
             }
-            self.tombs.insert(partition, lsn);
-            self.removing.entry(partition).or_default().logs.push_back(Some(slot));
+            self.removals.tombs.insert(partition, lsn);
+            self.handoffs.departed.remove(&partition);
+            self.removals.removing.entry(partition).or_default().logs.push_back(Some(slot));
             self.reader.forget_log(partition);
             self.checkpoints.on_dropped(partition, was_checkpointed);
             self.forget_expiry(slot);
@@ -635,7 +595,7 @@ impl Storage {
     pub fn has_slack(&self) -> bool {
         let Some(journal) = &self.journal else { return false };
         let unflushed_max = self.config.journal.backlog_bytes_max as u64 / 8;
-        !self.is_pressed
+        !self.moves.is_pressed
             && self.unmoved_bytes <= self.config.unmoved_bytes_soft
             && journal.live_bytes() <= self.config.journal_bytes_max / 8 * 3
             && journal.stats().unflushed_bytes <= unflushed_max
@@ -716,8 +676,17 @@ impl Storage {
     }
 
     fn ask(&mut self, what: UnderWay, op: impl FnOnce(OpNo) -> DiskOp) {
-        let is_check = matches!(what, UnderWay::Scrub | UnderWay::Rewrite);
-        let number = self.next_op().with_purpose(if is_check { Purpose::Check } else { Purpose::Background });
+        let purpose = match what {
+            UnderWay::Scrub | UnderWay::Rewrite => Purpose::Check,
+            // Requests wait for these.
+            UnderWay::Put(slot) | UnderWay::PutIndex(slot) | UnderWay::SyncLeaving(slot, _)
+                if self.handoffs.is_frozen(slot) =>
+            {
+                Purpose::Consumer
+            }
+            _ => Purpose::Background,
+        };
+        let number = self.next_op().with_purpose(purpose);
         self.under_way.insert(number, what);
         self.ops.push_back(op(number));
     }

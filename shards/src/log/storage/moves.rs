@@ -9,7 +9,7 @@
 //!   unapplied entry goes first.
 //! - A checkpoint is waiting for one of the log's entries to be applied.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use super::adoption::Route;
 use super::index::{GrowingIndex, IndexState};
@@ -32,11 +32,37 @@ pub(super) const SEEK_BYTES: usize = 256 * 1024;
 /// limit applies during recovery and when segment writes must catch up.
 const WORKS_AT_EASE: usize = 4;
 
+/// Which logs wait for work on their files, and which have some in progress.
+#[derive(Default, Debug)]
+pub(super) struct Moves {
+    /// Whether the last append found no room, because too many bytes were waiting to be written to segments. While the
+    /// flag is set, segment writes run at full speed.
+    pub is_pressed: bool,
+    /// Logs that have journal entries not yet applied to their segments, and no file update in progress. The logs are
+    /// sorted by the position of their first unapplied entry.
+    pub waiting: BTreeSet<(Lsn, Slot)>,
+    /// Logs that have journal entries not yet applied to their segments, and a file update in progress or suspended.
+    /// The logs are sorted by the position of their first unapplied entry.
+    pub busy: BTreeSet<(Lsn, Slot)>,
+    /// Queue of logs that are due to have journal entries applied to their segments. Only durable entries may be
+    /// applied, so each log is paired with the sequence number of the journal write to wait for.
+    pub ripe: VecDeque<(u64, Slot)>,
+    /// Logs whose folders must still be searched for leftover files.
+    pub untidy: VecDeque<Slot>,
+    /// Number of leftover files that were removed or truncated, and that no log line has reported yet.
+    pub leftovers: usize,
+    /// Logs whose segment writes and other file updates are suspended, because the journal is still being replayed or
+    /// has failed to create its next file.
+    pub parked: Vec<Slot>,
+    /// Number of logs with work in progress on their files.
+    pub works: usize,
+}
+
 impl Storage {
     /// Reinserts the log into the right scheduling set, keyed by its oldest journal entry that the segments still lack.
     ///
-    /// - `self.busy` holds logs with a file update in progress or suspended.
-    /// - `self.waiting` holds the other logs.
+    /// - `self.moves.busy` holds logs with a file update in progress or suspended.
+    /// - `self.moves.waiting` holds the other logs.
     ///
     /// A log whose segments are up to date is in neither set. Call this when the key changes, and when a file update
     /// begins or ends.
@@ -45,19 +71,19 @@ impl Storage {
             return;
         };
         if let Some(old) = log.key.take() {
-            self.waiting.remove(&(old, slot));
-            self.busy.remove(&(old, slot));
+            self.moves.waiting.remove(&(old, slot));
+            self.moves.busy.remove(&(old, slot));
         }
         log.key = log.first_unmoved();
         if let Some(key) = log.key {
-            let set = if log.work.is_some() { &mut self.busy } else { &mut self.waiting };
+            let set = if log.work.is_some() { &mut self.moves.busy } else { &mut self.moves.waiting };
             set.insert((key, slot));
         }
     }
 
     /// Returns the position of the oldest journal entry, across all logs, that is not yet applied to the segments.
     pub(super) fn first_unmoved(&self) -> Option<Lsn> {
-        [self.waiting.first(), self.busy.first()].into_iter().flatten().map(|&(lsn, _)| lsn).min()
+        [self.moves.waiting.first(), self.moves.busy.first()].into_iter().flatten().map(|&(lsn, _)| lsn).min()
     }
 
     /// Whether segment files may be changed now. This is `false` after a stop or failure, and during part of recovery.
@@ -74,7 +100,7 @@ impl Storage {
         if self.no_space_until.is_some() || !self.can_move() {
             return;
         }
-        while self.works < self.works_max() && !matches!(self.phase, Phase::Failed) {
+        while self.moves.works < self.works_max() && !matches!(self.phase, Phase::Failed) {
             let Some(slot) = self.next_to_work_on() else { return self.report_leftovers() };
             self.begin(slot, noted);
         }
@@ -82,8 +108,8 @@ impl Storage {
 
     /// Logs the number of leftover files once all folders have been searched.
     fn report_leftovers(&mut self) {
-        if self.leftovers > 0 && self.works == 0 && !self.is_recovering() {
-            let files = std::mem::take(&mut self.leftovers);
+        if self.moves.leftovers > 0 && self.moves.works == 0 && !self.is_recovering() {
+            let files = std::mem::take(&mut self.moves.leftovers);
             tracing::info!(
                 shard = %self.config.journal.shard, files,
                 "removed or truncated what an earlier incarnation wrote after its checkpoint"
@@ -102,15 +128,17 @@ impl Storage {
         let is_memory_short = self.unmoved_bytes > self.config.unmoved_bytes_soft
             || self.memory.bytes() > self.config.tail_bytes_max;
         // Batches that wait to be adopted keep all later ones in memory, so moving those would free nothing.
-        self.is_pressed || (is_memory_short && !self.adoptions.is_waiting()) || self.stop == Stop::Settling
+        self.moves.is_pressed
+            || (is_memory_short && !self.adoptions.is_waiting())
+            || self.stop == Stop::Settling
     }
 
     fn next_to_work_on(&mut self) -> Option<Slot> {
-        while let Some(&(chunk, slot)) = self.ripe.front() {
+        while let Some(&(chunk, slot)) = self.moves.ripe.front() {
             if chunk > self.flushed {
                 break;
             }
-            self.ripe.pop_front();
+            self.moves.ripe.pop_front();
             let Some(log) = self.log_mut(slot) else { continue };
             log.is_ripe = false;
             if log.work.is_none() {
@@ -119,13 +147,13 @@ impl Storage {
         }
         let is_behind = self.is_behind();
         let target = self.checkpoints.target();
-        if let Some(&(lsn, slot)) = self.waiting.first()
+        if let Some(&(lsn, slot)) = self.moves.waiting.first()
             && lsn.chunk <= self.flushed
             && (is_behind || target.is_some_and(|target| lsn <= target))
         {
             return Some(slot);
         }
-        while let Some(slot) = self.untidy.pop_front() {
+        while let Some(slot) = self.moves.untidy.pop_front() {
             if self.live(slot).is_some_and(|log| !self.is_tidy(log) && log.work.is_none()) {
                 return Some(slot);
             }
@@ -161,7 +189,7 @@ impl Storage {
             return false;
         }
         if let Some(dropped) = log.dropped {
-            let removing = self.removing.get(&partition).expect("a dropped log is to be removed");
+            let removing = self.removals.removing.get(&partition).expect("a dropped log is to be removed");
             if removing.logs.front() != Some(&Some(slot)) {
                 // The folder of an earlier log of the partition must be
                 // removed first. That log may still have work under way.
@@ -172,8 +200,8 @@ impl Storage {
             }
             return false;
         }
-        if self.removing.contains_key(&partition) {
-            self.removing.get_mut(&partition).expect("it was just found").waits = Some(slot);
+        if self.removals.removing.contains_key(&partition) {
+            self.removals.removing.get_mut(&partition).expect("it was just found").waits = Some(slot);
             self.log_mut(slot).expect("it was just found").work = Some(Box::new(Work::Wait));
             return false;
         }
@@ -236,7 +264,7 @@ impl Storage {
         let log = self.log_mut(slot).expect("the caller found it");
         assert!(log.work.is_none(), "one piece of work of a log at a time");
         log.work = Some(Box::new(work));
-        self.works += 1;
+        self.moves.works += 1;
     }
 
     fn begin_move(&mut self, slot: Slot, limits: Limits) {

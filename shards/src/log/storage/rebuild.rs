@@ -48,6 +48,14 @@ pub(super) struct Rebuild {
     is_waiting: bool,
     folders: VecDeque<PartitionId>,
     log: Option<Rebuilding>,
+    /// Where the checkpoint has the replay begin, if only some logs are rebuilt.
+    start: Option<JournalStart>,
+}
+
+impl Rebuild {
+    pub fn of(folders: VecDeque<PartitionId>, start: JournalStart) -> Self {
+        Self { is_listed: true, folders, start: Some(start), ..Self::default() }
+    }
 }
 
 /// A log that is being rebuilt from the files in its folder.
@@ -102,20 +110,7 @@ impl Rebuilding {
             })
             .collect();
         segments.sort_unstable_by_key(|(name, _)| (name.base, u32::MAX - name.compactions()));
-        let state = LogState {
-            partition,
-            moved: Lsn::ZERO,
-            noted: Lsn::ZERO,
-            start: Offset::ZERO,
-            end: Offset::ZERO,
-            high_watermark: Offset::ZERO,
-            cleaned: Offset::ZERO,
-            segments: Vec::new(),
-            epochs: Vec::new(),
-            producers: Vec::new(),
-            superseded: Vec::new(),
-            ledger: None,
-        };
+        let state = LogState::tomb(partition, Lsn::ZERO);
         Self {
             state,
             producers: BTreeMap::new(),
@@ -309,7 +304,10 @@ impl Storage {
                 rebuild.log = Some(Rebuilding::new(partition, Vec::new(), Doubts::default()));
                 self.ask(UnderWay::Recovery, |op| DiskOp::ListFolder { op, partition });
             }
-            None => self.begin_journal(JournalStart::Begin),
+            None => {
+                let start = rebuild.start.unwrap_or(JournalStart::Begin);
+                self.begin_journal(start);
+            }
         }
     }
 
@@ -328,6 +326,11 @@ impl Storage {
         let event = match event {
             DiskEvent::Read { op, result: Err(error) } if doubts.gaps && error.is_rot() => {
                 DiskEvent::Read { op, result: Ok(Bytes::new()) }
+            }
+            // The logs that arrived with their state are restored already.
+            DiskEvent::FoldersListed { op, result: Ok(mut folders) } => {
+                folders.retain(|&folder| self.slot(folder).is_none());
+                DiskEvent::FoldersListed { op, result: Ok(folders) }
             }
             event => event,
         };

@@ -119,7 +119,7 @@ impl Storage {
                     self.restore(state, Vec::new());
                 }
                 if is_done {
-                    self.begin_journal(start);
+                    self.end_restoring(start);
                 } else if self.events.is_empty() {
                     // All logs of this turn were dropped partitions, which cause no
                     // events. So recovery goes on to the next logs without waiting.
@@ -129,6 +129,19 @@ impl Storage {
             Stage::Rebuilding(_) => self.step_rebuild(),
             Stage::Loading | Stage::Journal => {}
         }
+    }
+
+    fn end_restoring(&mut self, start: JournalStart) {
+        let (has_arrivals, missing) = self.restore_arrivals();
+        let recovery = self.recovery().expect("logs are restored in recovery");
+        if has_arrivals {
+            recovery.start = Start::Checkpoint;
+        }
+        if missing.is_empty() {
+            return self.begin_journal(start);
+        }
+        recovery.stage = Stage::Rebuilding(Box::new(Rebuild::of(missing, start)));
+        self.step_rebuild();
     }
 
     pub(super) fn on_recovery_event(&mut self, event: DiskEvent) {
@@ -168,6 +181,7 @@ impl Storage {
             }
         };
         let Checkpoint { journal, incarnation, resume, logs, .. } = checkpoint;
+        self.handoffs.journal = Some(journal);
         let recovery = self.recovery().expect("the checkpoint is read in recovery");
         recovery.damaged = damaged;
         recovery.start = match resume {
@@ -188,7 +202,9 @@ impl Storage {
             self.events.push_back(StorageEvent::ReplayedNote { slot, note: Note::Dropped, is_noted: false });
         }
         self.by_id.clear();
-        self.tombs.clear();
+        self.removals.tombs.clear();
+        self.handoffs.departed.clear();
+        self.handoffs.journal = None;
         self.damaged.clear();
         (self.counts.segments, self.counts.segment_bytes) = (0, 0);
         self.journal = None;
@@ -197,6 +213,7 @@ impl Storage {
     }
 
     fn begin_rebuild(&mut self, start: Start) {
+        self.restore_arrivals();
         let rebuild = Rebuild::default();
         let recovery = self.recovery().expect("rebuilding is recovering");
         recovery.start = start;
@@ -226,8 +243,14 @@ impl Storage {
     /// Creates a log from `state`, which comes from the checkpoint or from a scan of the segment files.
     pub(super) fn restore(&mut self, mut state: LogState, holes: Vec<Hole>) {
         let damage = self.recovery().and_then(|recovery| recovery.damaged.remove(&state.partition));
+        if self.rebuild().is_some() {
+            let since = self.arrived_at(state.partition).unwrap_or(Lsn::ZERO);
+            (state.moved, state.noted) = (since, since);
+        } else if self.has_left(&state, is_tomb(&state) && damage.is_none()) {
+            return;
+        }
         if is_tomb(&state) && damage.is_none() {
-            self.tombs.insert(state.partition, state.moved);
+            self.removals.tombs.insert(state.partition, state.moved);
             self.recovery().expect("logs are restored in recovery").told.insert(state.partition);
             return;
         }
@@ -279,15 +302,21 @@ impl Storage {
     /// Returns the partition's log, to which the journal entry at position `lsn` must be applied. Creates the log if
     /// necessary.
     ///
-    /// Returns `None` if the entry must be skipped, for one of two reasons:
+    /// Returns `None` if the entry must be skipped, for one of these reasons:
     /// - The log's segments already include the entry.
     /// - The entry belongs to an earlier log of the partition, which has since been deleted.
+    /// - The log has gone to another shard since.
     pub(super) fn replayed_log(&mut self, partition: PartitionId, lsn: Lsn) -> Option<Slot> {
         if let Some(slot) = self.slot(partition) {
             let log = self.log(slot).expect("a log that is found by its partition is there");
             return (lsn > log.moved.lsn).then_some(slot);
         }
-        let gone = self.tombs.get(&partition).copied().unwrap_or(Lsn::ZERO);
+        if self.is_elsewhere(partition) {
+            self.depart(partition, lsn);
+            return None;
+        }
+        let gone =
+            self.removals.tombs.get(&partition).copied().max(self.arrived_at(partition)).unwrap_or(Lsn::ZERO);
         (lsn > gone).then(|| self.add(Log::new(partition, gone)))
     }
 
@@ -374,15 +403,16 @@ impl Storage {
 
     pub(super) fn replay_note(&mut self, partition: PartitionId, note: Note, lsn: Lsn) {
         self.note_durable();
-        if note == Note::Dropped {
+        if note == Note::Dropped && !self.is_elsewhere(partition) {
             // An older note belongs to an earlier log of the same partition.
-            let is_news = self.tombs.get(&partition).is_none_or(|&gone| gone <= lsn);
+            let is_news = self.removals.tombs.get(&partition).is_none_or(|&gone| gone <= lsn);
             if is_news {
                 self.recovery().expect("entries are replayed in recovery").told.remove(&partition);
             }
             if self.slot(partition).is_none() {
                 if is_news {
-                    self.tombs.insert(partition, lsn);
+                    self.removals.tombs.insert(partition, lsn);
+                    self.handoffs.departed.remove(&partition);
                 }
                 return;
             }
@@ -417,6 +447,7 @@ impl Storage {
         if self.salvages() {
             is_cut |= self.end_salvage(&logs, start, &report, &mut damaged);
         }
+        is_cut |= self.resume_handoffs();
         self.is_clean_start = start == Start::Clean && report.chunks == 0 && !(is_cut && self.repairs);
         let start = if start == Start::Clean && !self.is_clean_start { Start::Checkpoint } else { start };
         self.refresh_flushed();
@@ -427,17 +458,17 @@ impl Storage {
         if self.is_clean_start {
             self.slots().collect::<Vec<_>>().into_iter().for_each(|slot| self.check_folder(slot));
         } else {
-            self.untidy = self.slots().collect();
+            self.moves.untidy = self.slots().collect();
         }
         {
             let ghosts: Vec<PartitionId> =
-                self.tombs.keys().copied().filter(|partition| self.is_ghost(partition)).collect();
+                self.removals.tombs.keys().copied().filter(|partition| self.is_ghost(partition)).collect();
             for partition in ghosts {
                 if told.contains(&partition) {
                     self.drop_again(partition);
                     continue;
                 }
-                self.removing.entry(partition).or_default().logs.push_back(None);
+                self.removals.removing.entry(partition).or_default().logs.push_back(None);
                 let what = UnderWay::RemoveGhost(partition);
                 self.ask(what, |op| DiskOp::RemoveFolder { op, partition });
             }
@@ -467,10 +498,12 @@ impl Storage {
         }
     }
 
-    /// Whether a deleted partition's folder, if any, is orphaned. A folder is not orphaned if a new log uses it or its
-    /// removal is already pending.
+    /// Whether a deleted partition's folder, if any, is orphaned. A folder is not orphaned if a new log or another shard
+    /// uses it, or if its removal is already pending.
     fn is_ghost(&self, partition: &PartitionId) -> bool {
-        self.slot(*partition).is_none() && !self.removing.contains_key(partition)
+        self.slot(*partition).is_none()
+            && !self.removals.removing.contains_key(partition)
+            && !self.handoffs.departed.contains(partition)
     }
 
     /// Queues a [`Note::Dropped`] entry for a deletion that the checkpoint records but the replay did not find. This
@@ -479,11 +512,11 @@ impl Storage {
     /// The entry precedes all other appends, and the folder is removed once the entry is durable. Without the entry,
     /// losing the checkpoint would revive the deleted log and mix it with a recreated partition.
     fn drop_again(&mut self, partition: PartitionId) {
-        let gone = self.tombs.get(&partition).copied().unwrap_or(Lsn::ZERO);
+        let gone = self.removals.tombs.get(&partition).copied().unwrap_or(Lsn::ZERO);
         let slot = self.add(Log::new(partition, gone));
         self.by_id.remove(&partition);
         self.log_mut(slot).expect("it was just added").is_hidden = true;
-        self.undropped.push_back(slot);
+        self.removals.undropped.push_back(slot);
     }
 
     /// Clamps all recorded journal positions to the journal's end. This is necessary after recovery has truncated a
@@ -494,7 +527,7 @@ impl Storage {
             log.moved.lsn = log.moved.lsn.min(last);
             log.last = log.last.min(last);
         }
-        for lsn in self.tombs.values_mut() {
+        for lsn in self.removals.tombs.values_mut() {
             *lsn = (*lsn).min(last);
         }
         self.checkpoints.need();

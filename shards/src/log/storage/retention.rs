@@ -5,9 +5,12 @@
 //!
 //! An ordered set holds the expiry time of each log's first segment, so logs need not be scanned periodically.
 
+use std::collections::{BTreeSet, VecDeque};
+
 use super::log::Log;
 use super::{Noted, Stop, Storage, StorageEvent};
 use crate::ids::{Offset, PartitionId};
+use crate::log::disk::SegmentName;
 use crate::log::journal::Urgency;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::SEGMENT_HEADER_BYTES;
@@ -80,6 +83,20 @@ fn new_start(log: &Log, clocks: Clocks, below: Offset) -> Offset {
     start
 }
 
+/// When each log must be looked at next, and the files that retention gives back to the journal.
+#[derive(Default, Debug)]
+pub(super) struct Retention {
+    /// Deleted segments whose files are queued for reuse by the journal, or else for removal. Only segments that began
+    /// as journal files qualify. The queue is processed one file at a time.
+    pub returns: VecDeque<(Slot, SegmentName)>,
+    /// For each log, the time at which its first segment expires, in ms since the epoch.
+    pub expiries: BTreeSet<(i64, Slot)>,
+    /// For each log that waits for a roll, the time at which that is due, in ms since the epoch.
+    pub rolls: BTreeSet<(i64, Slot)>,
+    /// Logs to check against their retention limits.
+    pub oversized: VecDeque<Slot>,
+}
+
 impl Storage {
     /// Returns the size of each log, in bytes: its segments, and the records that are only in the journal.
     pub fn log_bytes(&self) -> Vec<(PartitionId, u64)> {
@@ -104,7 +121,7 @@ impl Storage {
             _ => return,
         };
         log.expiry_ms = Some(at);
-        self.expiries.insert((at, slot));
+        self.retention.expiries.insert((at, slot));
     }
 
     fn clocks(&self) -> Clocks {
@@ -121,7 +138,7 @@ impl Storage {
 
     pub(super) fn forget_expiry(&mut self, slot: Slot) {
         if let Some(at) = self.log_mut(slot).and_then(|log| log.expiry_ms.take()) {
-            self.expiries.remove(&(at, slot));
+            self.retention.expiries.remove(&(at, slot));
         }
     }
 
@@ -129,7 +146,7 @@ impl Storage {
         if !self.is_running() || self.stop != Stop::No {
             return None;
         }
-        let &(at, _) = self.expiries.first()?;
+        let &(at, _) = self.retention.expiries.first()?;
         Some(self.when_wall_reads(at))
     }
 
@@ -139,7 +156,7 @@ impl Storage {
             return;
         }
         let clocks = self.clocks();
-        while let Some(&(at, slot)) = self.expiries.first()
+        while let Some(&(at, slot)) = self.retention.expiries.first()
             && at <= clocks.wall_ms
         {
             self.forget_expiry(slot);
@@ -147,7 +164,7 @@ impl Storage {
                 self.look_again(slot, clocks.wall_ms);
             }
         }
-        while let Some(slot) = self.oversized.pop_front() {
+        while let Some(slot) = self.retention.oversized.pop_front() {
             self.retire(slot, clocks, noted.high_watermark(slot));
         }
     }
@@ -157,7 +174,8 @@ impl Storage {
     fn retire(&mut self, slot: Slot, clocks: Clocks, below: Offset) -> bool {
         let Some(log) = self.live(slot) else { return true };
         // Pending notes may change the segments. When they are applied, the log is examined again.
-        if !log.notes.is_empty() {
+        // So it is when a frozen log thaws.
+        if !log.notes.is_empty() || self.handoffs.is_frozen(slot) {
             return true;
         }
         // Only segments can be deleted. So batches that expire in memory must be written to a segment first.
@@ -190,7 +208,7 @@ impl Storage {
         if let Some(last) = log.tail.back() {
             let chunk = last.lsn.chunk;
             log.is_ripe = true;
-            self.ripe.push_back((chunk, slot));
+            self.moves.ripe.push_back((chunk, slot));
         }
     }
 
@@ -198,7 +216,7 @@ impl Storage {
         let at = now_ms.saturating_add(AGAIN_MS);
         if let Some(log) = self.log_mut(slot) {
             log.expiry_ms = Some(at);
-            self.expiries.insert((at, slot));
+            self.retention.expiries.insert((at, slot));
         }
     }
 }

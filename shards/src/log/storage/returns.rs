@@ -23,14 +23,14 @@ pub(super) enum ReturnStep {
 
 impl Storage {
     pub(super) fn queue_return(&mut self, slot: Slot, segment: SegmentName) {
-        self.returns.push_back((slot, segment));
-        if self.returns.len() == 1 {
+        self.retention.returns.push_back((slot, segment));
+        if self.retention.returns.len() == 1 {
             self.ask_return(ReturnStep::ReadHeader);
         }
     }
 
     fn ask_return(&mut self, step: ReturnStep) {
-        let Some(&(_, segment)) = self.returns.front() else { return };
+        let Some(&(_, segment)) = self.retention.returns.front() else { return };
         let (file, size) = (FileName::Segment(segment), self.config.journal.file_bytes);
         self.ask(UnderWay::Return(step), |op| match step {
             ReturnStep::ReadHeader => DiskOp::Read { op, file, position: 0, len: SECTOR as u32 },
@@ -54,7 +54,7 @@ impl Storage {
             (ReturnStep::Remove, DiskEvent::Done { result, .. }) => result,
             (step, event) => unreachable!("{event:?} answers no operation of {step:?}"),
         };
-        let (slot, segment) = self.returns.pop_front().expect("the first segment is returning");
+        let (slot, segment) = self.retention.returns.pop_front().expect("the first segment is returning");
         self.ask_return(ReturnStep::ReadHeader);
         self.on_amended(slot, FileName::Segment(segment), result);
     }

@@ -37,16 +37,20 @@ impl Storage {
         self.set_roll(slot, at_ms);
     }
 
+    pub(super) fn forget_roll(&mut self, slot: Slot) {
+        self.set_roll(slot, None);
+    }
+
     fn set_roll(&mut self, slot: Slot, at_ms: Option<i64>) {
         let Some(log) = self.log_mut(slot).filter(|log| log.roll_ms != at_ms) else { return };
         if let Some(old_ms) = std::mem::replace(&mut log.roll_ms, at_ms) {
-            self.rolls.remove(&(old_ms, slot));
+            self.retention.rolls.remove(&(old_ms, slot));
         }
-        self.rolls.extend(at_ms.map(|at_ms| (at_ms, slot)));
+        self.retention.rolls.extend(at_ms.map(|at_ms| (at_ms, slot)));
     }
 
     fn first_roll(&self) -> Option<(i64, Slot)> {
-        self.rolls.first().copied().filter(|_| self.is_running() && self.stop == Stop::No)
+        self.retention.rolls.first().copied().filter(|_| self.is_running() && self.stop == Stop::No)
     }
 
     pub(super) fn roll_due(&self) -> Option<Instant> {

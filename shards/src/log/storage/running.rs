@@ -54,12 +54,14 @@ impl Storage {
         self.step_rolls();
         self.step_compaction(noted);
         self.step_adoptions(noted);
+        self.step_leaving();
         self.begin_works(noted);
         if self.has_new_looks() {
             // A note was applied without a disk operation, and may have made a log due for compaction.
             self.step_compaction(noted);
         }
         if self.is_running() {
+            self.step_loan();
             self.step_scrub();
             self.step_rewrite();
             self.retain(noted);
@@ -84,7 +86,7 @@ impl Storage {
 
     fn poll_journal_op(&mut self, now: Instant) -> Option<DiskOp> {
         let is_behind = !self.is_running() && self.unmoved_bytes > self.config.unmoved_bytes_max;
-        let is_moving = self.works > 0;
+        let is_moving = self.moves.works > 0;
         let journal = self.journal.as_mut()?;
         journal.pause_replay(is_behind && is_moving);
         journal.poll_op(now)
@@ -112,7 +114,7 @@ impl Storage {
         let reads = self.reader.poll_timeout(self.now);
         let others =
             [reads, self.retention_due(), self.roll_due(), self.compaction_due(), self.checkpoint_due()];
-        let repairs = [self.scrub_due(), self.rewrite_due()];
+        let repairs = [self.scrub_due(), self.rewrite_due(), self.loan_due()];
         let all = [journal, self.no_space_until, turn, self.adoptions.due()].into_iter().chain(others);
         all.chain(repairs).flatten().min()
     }
@@ -129,7 +131,7 @@ impl Storage {
         let has_tried =
             |_: &mut _| journal.is_some_and(|journal| journal.stats().files > 0 || journal.cannot_grow());
         self.events.extend(self.unreported.take_if(has_tried).map(StorageEvent::Recovered));
-        if self.is_running() && !self.parked.is_empty() && !self.journal_comes_first() {
+        if self.is_running() && !self.moves.parked.is_empty() && !self.journal_comes_first() {
             self.unpark();
         }
         // On a full disk, the journal has no room for the notes of
@@ -139,7 +141,12 @@ impl Storage {
             && self.write_drops() != Err(AppendRefused::Overloaded)
         {
             self.stop = Stop::Flushing;
-            self.journal.as_mut().expect("the log runs").stop();
+            let journal = self.journal.as_mut().expect("the log runs");
+            // The last checkpoint then need not name the departed logs, and older releases can read it.
+            if !self.handoffs.departed.is_empty() {
+                journal.leave_file(self.now);
+            }
+            journal.stop();
             self.pump();
         }
     }
@@ -183,9 +190,9 @@ impl Storage {
     /// Writes the queued `Note::Dropped` entries, which record log deletions, to the journal. An entry stays queued
     /// while the journal has no room for it. Returns an error if the journal refuses one.
     pub(super) fn write_drops(&mut self) -> Result<(), AppendRefused> {
-        while let Some(&slot) = self.undropped.front() {
+        while let Some(&slot) = self.removals.undropped.front() {
             let Some(log) = self.log_mut(slot) else {
-                self.undropped.pop_front();
+                self.removals.undropped.pop_front();
                 continue;
             };
             let partition = log.partition;
@@ -194,7 +201,7 @@ impl Storage {
             let journal = self.journal.as_mut().expect("only a running log drops one");
             match journal.note(now, partition, note, crate::log::journal::Urgency::Sync) {
                 Ok(noted) => {
-                    self.undropped.pop_front();
+                    self.removals.undropped.pop_front();
                     self.take_note(slot, noted.lsn, note);
                 }
                 Err(refused) => return Err(refused),
@@ -209,6 +216,7 @@ impl Storage {
         match what {
             UnderWay::Return(step) => self.on_return_event(step, event),
             UnderWay::Recovery => self.on_recovery_event(event),
+            UnderWay::SyncLeaving(slot, file) => self.on_leaving_synced(slot, file, event),
             UnderWay::Scrub => self.on_scrub_event(event),
             UnderWay::Rewrite => self.on_rewrite_event(event),
             UnderWay::SyncFile(..) | UnderWay::SyncFolder(..) | UnderWay::Replace => {
@@ -246,6 +254,7 @@ impl Storage {
             }
             Phase::Running if self.stop == Stop::No => {
                 self.stop = Stop::Dropping;
+                self.stay();
                 self.cancel_compaction();
                 self.cancel_rewrite();
                 self.go_on();

@@ -69,6 +69,20 @@ enum What {
     Index(SegmentName),
 }
 
+impl Scrubber {
+    /// Whether a check of the log that must not be lost waits or runs.
+    pub fn is_urgent_for(&self, slot: Slot) -> bool {
+        self.urgent.range((slot, Check::Folder)..).next().is_some_and(|(of, _)| *of == slot)
+            || self.job.as_ref().is_some_and(|job| job.slot == slot && job.is_urgent)
+    }
+
+    /// Gives up the round's check of a log that leaves the shard. Returns `false` while that waits for the disk.
+    pub fn leave(&mut self, slot: Slot) -> bool {
+        self.job.take_if(|job| job.slot == slot && !job.is_urgent && !self.is_waiting);
+        self.job.as_ref().is_none_or(|job| job.slot != slot)
+    }
+}
+
 impl Storage {
     /// Checks all segments without delay, and writes a checkpoint, so that no unchecked file is needed any more.
     pub fn verify(&mut self) {
@@ -209,7 +223,7 @@ impl Storage {
     }
 
     fn begin_check(&mut self, slot: Slot, check: Check, is_urgent: bool) {
-        let Some(log) = self.live(slot) else { return };
+        let Some(log) = self.live(slot).filter(|_| !self.handoffs.is_frozen(slot)) else { return };
         let changes = log.changes;
         let what = match check {
             Check::Folder => What::Folder(log.segments.clone()),

@@ -9,7 +9,7 @@ use super::log::{PendingNote, Tidy};
 use super::moves::SEEK_BYTES;
 use super::work::{Amend, Amendment, Growth, Move, Seek, Then, Work, end_mark};
 use super::{NO_SPACE_RETRY, Phase, Storage, UnderWay};
-use crate::ids::{Offset, PartitionId};
+use crate::ids::Offset;
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{SEGMENT_HEADER_BYTES, Seed};
@@ -50,8 +50,8 @@ impl Storage {
     }
 
     /// Takes the current `Work` out of the log and returns it. The log then has no work in progress.
-    fn take_work(&mut self, slot: Slot) -> Work {
-        self.works -= 1;
+    pub(super) fn take_work(&mut self, slot: Slot) -> Work {
+        self.moves.works -= 1;
         let log = self.log_mut(slot).expect("a log with work is kept");
         *log.work.take().expect("a piece of work ends once")
     }
@@ -72,7 +72,7 @@ impl Storage {
             && !log.is_ripe
         {
             log.is_ripe = true;
-            self.ripe.push_back((lsn.chunk, slot));
+            self.moves.ripe.push_back((lsn.chunk, slot));
         }
     }
 
@@ -154,7 +154,7 @@ impl Storage {
             && log.config.retention_bytes.is_some_and(|max| log.segment_bytes > max)
             && work.is_new;
         if is_large {
-            self.oversized.push_back(slot);
+            self.retention.oversized.push_back(slot);
         }
         self.unmoved_bytes -= bytes;
         self.counts.segments += u64::from(work.is_new);
@@ -236,7 +236,7 @@ impl Storage {
             // A part of the segment is missing. Nothing may be written after the gap.
             self.log_mut(slot).expect("it was just found").is_growing = false;
         }
-        self.leftovers += todo.len();
+        self.moves.leftovers += todo.len();
         // A rebuild without a checkpoint must not find the files that are removed here.
         // Nor must it find those that a killed incarnation has removed. They are no longer
         // listed, but a power loss would bring them back unless the folder is synced.
@@ -397,7 +397,7 @@ impl Storage {
     /// the journal cannot create its next file.
     pub(super) fn park(&mut self, slot: Slot) {
         self.wait(slot);
-        self.parked.push(slot);
+        self.moves.parked.push(slot);
     }
 
     /// Suspends the work on the log's files until [`Self::resume_work`] is called.
@@ -408,7 +408,7 @@ impl Storage {
 
     /// Resumes file operations for every parked log.
     pub(super) fn unpark(&mut self) {
-        for slot in std::mem::take(&mut self.parked) {
+        for slot in std::mem::take(&mut self.moves.parked) {
             self.resume_work(slot);
         }
     }
@@ -421,7 +421,7 @@ impl Storage {
             log.work = None;
             if !log.is_ripe {
                 log.is_ripe = true;
-                self.ripe.push_front((0, slot));
+                self.moves.ripe.push_front((0, slot));
             }
             self.rekey(slot);
         }
@@ -535,7 +535,7 @@ impl Storage {
             }
             Then::Secured => {
                 log.tidy = Tidy::Unknown;
-                self.untidy.push_back(slot);
+                self.moves.untidy.push_back(slot);
             }
             Then::Cleared => log.leftover = None,
             Then::IndexLoaded(index) => {
@@ -583,7 +583,7 @@ impl Storage {
                 self.note_roll(slot);
                 self.compact_soon(slot);
                 // Retention must look again, since the sizes and ages of the segments have changed.
-                self.oversized.push_back(slot);
+                self.retention.oversized.push_back(slot);
             }
         }
     }
@@ -600,50 +600,6 @@ impl Storage {
                 Some(new) if new.bytes < old.bytes => self.reader.cut(log.name(old), new.bytes),
                 Some(_) => {}
             }
-        }
-    }
-
-    fn on_folder_removed(&mut self, slot: Slot, result: Result<(), DiskError>) {
-        let partition = self.log(slot).expect("a log with work is kept").partition;
-        if let Err(error) = result {
-            tracing::warn!(
-                %partition, %error,
-                "cannot remove the folder of a deleted partition; leaving it on the disk"
-            );
-        }
-        self.ask(UnderWay::SyncGone(slot), |op| DiskOp::SyncFolder { op, partition });
-    }
-
-    /// Completes the deletion of a log by freeing its in-memory state.
-    ///
-    /// This happens even if the log's folder could not be removed, which carries a risk. If the checkpoint is later
-    /// lost, recovery may restore the deleted log from that folder.
-    fn on_gone(&mut self, slot: Slot) {
-        let _ = self.take_work(slot);
-        if let Some(key) = self.log_mut(slot).and_then(|log| log.key.take()) {
-            self.waiting.remove(&(key, slot));
-            self.busy.remove(&(key, slot));
-        }
-        let log = self.logs[slot.0 as usize].take().expect("a log with work is kept");
-        self.counts.segments -= log.segments.len() as u64;
-        self.counts.segment_bytes -= log.segment_bytes;
-        self.counts.segments_deleted += log.segments.len() as u64;
-        self.folder_removed(log.partition);
-    }
-
-    /// Handles the completed removal of a deleted log's folder.
-    ///
-    /// A recreated partition uses the same folder, so its logs take turns. This call resumes the next deleted log, or
-    /// the live log if no deleted log remains.
-    pub(super) fn folder_removed(&mut self, partition: PartitionId) {
-        let Some(removing) = self.removing.get_mut(&partition) else { return };
-        removing.logs.pop_front();
-        let next = match removing.logs.front() {
-            Some(&next) => next,
-            None => self.removing.remove(&partition).and_then(|removing| removing.waits),
-        };
-        if let Some(slot) = next {
-            self.resume_work(slot);
         }
     }
 }

@@ -63,7 +63,7 @@ impl Tls {
 }
 
 /// One end of a TLS connection, without I/O. Each error is a string that is ready to be logged.
-pub(super) trait Session {
+pub(super) trait Session: Send + Sync {
     fn is_handshaking(&self) -> bool;
 
     /// Processes received bytes and passes their plaintext to `each`. Returns whether the other end has closed.

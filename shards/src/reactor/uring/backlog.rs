@@ -22,6 +22,10 @@ impl Backlog {
         self.small.is_empty() && self.bulk.is_empty()
     }
 
+    pub fn has(&self, conn: ConnId) -> bool {
+        self.waiting.contains_key(&conn) || self.small.iter().any(|event| event.is_of_client(conn))
+    }
+
     pub fn push(&mut self, event: Event) {
         let (conn, len) = match &event {
             Event::Client(ClientInput::Frame { conn, frame })

@@ -43,6 +43,10 @@ pub(super) enum Event {
 }
 
 impl Event {
+    pub fn is_of_client(&self, id: ConnId) -> bool {
+        matches!(self, Self::Client(ClientInput::Frame { conn, .. } | ClientInput::Sent { conn, .. }) if *conn == id)
+    }
+
     pub fn deliver(self, now: Instant, machine: &mut impl Machine) {
         match self {
             Self::Client(input) => machine.handle(now, Input::Client(input)),

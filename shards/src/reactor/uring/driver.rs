@@ -10,8 +10,9 @@
 //!
 //! Only a few small sends bypass io_uring. They are made earlier in the turn, by direct system calls.
 //!
-//! The loop contains no protocol logic and inspects only three kinds of control message. It stops accepting connections
-//! on `Stop`, adds the driver's counters to `Stats`, and exits on `Stopped`.
+//! The loop contains no protocol logic and inspects only a few messages. It stops accepting connections on `Stop`, adds
+//! its own figures to reports, and exits on `Stopped`. It moves the sockets of clients that change shards, and closes
+//! the files of partitions that do.
 
 #![expect(unsafe_code, reason = "driver: the kernel writes the eventfd's count into this loop's memory")]
 
@@ -29,14 +30,15 @@ use super::backlog::Backlog;
 use super::conn::Event;
 use super::files::{Files, Journal, Partitions, Seat};
 use super::guarded::Guarded;
-use super::links::{Entrance, LinkConfig, Links};
+use super::links::{Entrance, LinkConfig, Links, Socket};
 use super::post::{Came, Post};
 use super::ring::{Completion, Kind, Ring, Tag, Wait};
 use super::spin::Spinner;
 use super::turns::{Turns, is_spent};
 use crate::front::{CloseReason, Front as _};
+use crate::handoff::{Mail, Report, Traveller};
 use crate::ids::{ConnId, ShardId};
-use crate::mail::{FromControl, ToControl};
+use crate::mail::{FromControl, ShardMail, ToControl};
 use crate::reactor::clock;
 use crate::reactor::handover::ToDriver;
 use crate::reactor::lifecycle::ShardExit;
@@ -58,6 +60,9 @@ const STRIDE: usize = 8;
 
 /// The kernel has used a turn's budget before it begins if it has copied this much from sockets.
 const RECEIVED_BYTES_MAX: usize = 512 * 1024;
+
+/// A core that has clients and works for this percentage of the time takes no clients from others.
+const CROWDED_PERCENT: u32 = 80;
 
 #[derive(Clone, Copy, Default, Debug)]
 struct LoopCounters {
@@ -100,6 +105,10 @@ pub(super) struct Driver<M: Machine> {
     eventfd_armed: bool,
     /// The time at which the driver next reads the wall clock and passes the reading to the state machine.
     wall_clock_due: Instant,
+    /// The processor time at that reading, and whether the core was nearly saturated before it.
+    busy: (Duration, bool),
+    /// The clients that go to another shard once their sockets are quiet.
+    movers: Vec<ConnId>,
     exit: Option<ShardExit>,
     counters: LoopCounters,
     /// The io_uring instance. It must be the last field, so that it is dropped last. A driver is dropped only when no
@@ -132,6 +141,8 @@ impl<M: Machine> Driver<M> {
             eventfd_count: Box::new(0),
             eventfd_armed: false,
             wall_clock_due: Instant::ZERO,
+            busy: (Duration::ZERO, false),
+            movers: Vec::new(),
             exit: None,
             counters: LoopCounters::default(),
             ring,
@@ -181,6 +192,8 @@ impl<M: Machine> Driver<M> {
         self.counters.turns += 1;
         (self.files.now, self.received) = (now, 0);
         if self.wall_clock_due <= now {
+            let (busy, time) = (self.busy_time(), now - self.wall_clock_due + WALL_CLOCK_EVERY);
+            self.busy = (busy, busy.saturating_sub(self.busy.0) * 100 > time * CROWDED_PERCENT);
             self.wall_clock_due = now + WALL_CLOCK_EVERY;
             self.machine.set_wall_clock(now, clock::wall_ms());
             self.files.agree_on_window(|learnt| self.machine.agree_on_disk_window(learnt));
@@ -197,6 +210,7 @@ impl<M: Machine> Driver<M> {
                 self.carry_out(output);
             }
             self.links.flush(&mut self.ring, now);
+            self.send_movers(now);
             if self.links.events.is_empty() {
                 break;
             }
@@ -205,6 +219,33 @@ impl<M: Machine> Driver<M> {
         self.listeners.arm(&mut self.ring, now);
         self.post.flush(&mut self.ring);
         if self.machine.has_panicked() { Some(ShardExit::Panicked) } else { self.exit.take() }
+    }
+
+    fn busy_time(&self) -> Duration {
+        clock::thread_time().saturating_sub(self.spinner.spun)
+    }
+
+    fn send_movers(&mut self, now: Instant) {
+        self.movers.extend(std::iter::from_fn(|| self.machine.poll_mover()));
+        if self.movers.is_empty() {
+            return;
+        }
+        for conn in std::mem::take(&mut self.movers) {
+            match self.links.is_quiet(conn) {
+                Some(true) if !self.backlog.has(conn) => {
+                    if let Some((to, traveller)) = self.machine.release(conn) {
+                        let moved: Arc<(Socket, Traveller)> = Arc::new((self.links.take(conn), traveller));
+                        self.post.send_to_shard(to, ShardMail::Handoff(Mail::Connection(moved)));
+                    }
+                }
+                Some(_) => self.movers.push(conn),
+                None => {}
+            }
+        }
+        while let Some(output) = self.machine.poll_output() {
+            self.carry_out(output);
+        }
+        self.links.flush(&mut self.ring, now);
     }
 
     fn reap(&mut self, now: Instant) {
@@ -248,6 +289,18 @@ impl<M: Machine> Driver<M> {
         self.post.drain(|came| {
             self.turns.work.mail += 1;
             let input = match came {
+                Came::FromShard(ShardMail::Handoff(Mail::Connection(moved))) => {
+                    let moved = moved.downcast::<(Socket, Traveller)>().ok().and_then(Arc::into_inner);
+                    let (socket, traveller) = moved.expect("drivers send each other sockets");
+                    let (clients, is_full) = self.links.clients();
+                    let conn = self.links.resume(now, socket);
+                    return self.machine.receive(
+                        now,
+                        conn,
+                        traveller,
+                        is_full || (self.busy.1 && clients > 0),
+                    );
+                }
                 Came::FromShard(mail) => Input::Mail(mail),
                 Came::FromControl(ToDriver::Control(message)) => {
                     stop |= matches!(message, FromControl::Stop { .. });
@@ -346,7 +399,12 @@ impl<M: Machine> Driver<M> {
                 self.turns.work.disk_operations += 1;
                 self.files.start(&mut self.ring, op);
             }
-            Output::Mail { to, mail } => self.post.send_to_shard(to, mail),
+            Output::Mail { to, mail } => {
+                if let ShardMail::Handoff(Mail::Replica(handoff, _)) = &mail {
+                    self.files.close_folder(handoff.partition);
+                }
+                self.post.send_to_shard(to, mail);
+            }
             Output::LimitFrames { conn, bytes_max } => {
                 self.links.limit_frames(&mut self.ring, conn, bytes_max)
             }
@@ -356,6 +414,9 @@ impl<M: Machine> Driver<M> {
                 if let ToControl::Stats { stats, .. } = &mut message {
                     stats.driver = self.stats();
                     stats.turn_times = Some(self.turns.times.clone());
+                }
+                if let ToControl::Handoff(Report::Load(load)) = &mut message {
+                    load.busy = self.busy_time();
                 }
                 if matches!(message, ToControl::Stopped) {
                     self.exit.get_or_insert(ShardExit::Stopped);

@@ -8,7 +8,8 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::front::{Certified, ClientCertificate};
-use crate::ids::ConnId;
+use crate::handoff::Traveller;
+use crate::ids::{ConnId, ShardId};
 use crate::observation::Observation;
 use crate::shard::{Input, Machine, Output};
 use crate::time::Instant;
@@ -107,6 +108,18 @@ impl<M: Machine> Machine for Guarded<M> {
 
     fn agree_on_disk_window(&mut self, learnt: usize) -> Option<usize> {
         self.tell(|machine| machine.agree_on_disk_window(learnt))?
+    }
+
+    fn poll_mover(&mut self) -> Option<ConnId> {
+        self.tell(M::poll_mover)?
+    }
+
+    fn release(&mut self, conn: ConnId) -> Option<(ShardId, Traveller)> {
+        self.tell(|machine| machine.release(conn))?
+    }
+
+    fn receive(&mut self, now: Instant, conn: ConnId, traveller: Traveller, is_crowded: bool) {
+        self.tell(|machine| machine.receive(now, conn, traveller, is_crowded));
     }
 
     fn observe(&mut self, now: Instant) -> Observation {

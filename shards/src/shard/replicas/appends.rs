@@ -136,6 +136,8 @@ impl Replicas {
             self.storage.append(self.now, slot, base, epoch, header, bytes, urgency).map_err(refused)?;
         partition.appended(self.now, header, base);
         let end = partition.log_end();
+        let copies = partition.in_sync().map_or(1, |in_sync| in_sync.replicas());
+        self.usage.charge(self.now, Some(partition.id), bytes.len() * copies);
         if header.producer.is_some() {
             self.note_transactional(slot, header, base, bytes);
             self.count_producers(slot);

@@ -19,7 +19,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Deferred {
     to: ReplyTo,
-    id: PartitionId,
+    pub id: PartitionId,
     op: Op,
     /// The offset up to which the log must be flushed.
     end: Offset,

@@ -15,7 +15,7 @@ pub(super) struct Deletion {
     /// The journal position that must be flushed for the deletion to be durable, or `None` if it is durable already.
     marker: Option<Marker>,
     to: ReplyTo,
-    slot: Slot,
+    pub slot: Slot,
     start: Offset,
     deadline: Instant,
 }

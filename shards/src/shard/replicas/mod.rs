@@ -8,6 +8,8 @@ mod appends;
 mod damage;
 mod deferred;
 mod deletions;
+mod handoff;
+mod load;
 mod names;
 mod pace;
 mod producers;
@@ -92,6 +94,7 @@ pub struct Replicas {
     queue: queue::AppendQueue,
     pub shares: Shares,
     pace: pace::Pace,
+    pub usage: load::Usage,
     excess: Excess,
     /// The start time of this event loop iteration, and how many excess bytes had been decompressed by then. Excess
     /// bytes are those beyond a compression ratio of 256:1.
@@ -143,6 +146,7 @@ impl Replicas {
             held_flows: BTreeMap::new(),
             shares: Shares::default(),
             pace: pace::Pace::new(DISK_WINDOW_BYTES),
+            usage: load::Usage::default(),
             excess: Excess::default(),
             excess_before: (Instant::ZERO, Excess::default()),
             unverified: transactions::Unverified::default(),
@@ -161,6 +165,7 @@ impl Replicas {
             stats: ShardStats {
                 append_latency: histogram(),
                 flush_latency: histogram(),
+                handoff_pauses: histogram(),
                 ..ShardStats::default()
             },
         }
@@ -432,7 +437,7 @@ impl Replicas {
     }
 
     pub fn poll_timeout(&self) -> Option<Instant> {
-        [self.timers.next(), self.storage.poll_timeout()].into_iter().flatten().min()
+        [self.timers.next(), self.storage.poll_timeout(), self.usage.due].into_iter().flatten().min()
     }
 
     pub fn on_disk(&mut self, event: DiskEvent) {

@@ -57,6 +57,10 @@ impl AppendQueue {
         Self { flows, order, served: 0, bytes: 0, bytes_max, turn: (Instant::ZERO, 0) }
     }
 
+    pub fn has(&self, id: PartitionId) -> bool {
+        self.flows.values().flatten().any(|queued| queued.id == id)
+    }
+
     fn push(&mut self, flow: Flow, queued: Queued) {
         self.bytes += queued.bytes();
         let appends = self.flows.entry(flow).or_default();
@@ -125,6 +129,7 @@ impl Replicas {
     pub fn on_replicated(&mut self, slot: Slot, len: usize) {
         let flow = Flow::Replicated(self.partitions[slot].id);
         self.charge(flow, slot, len, Acks::All);
+        self.usage.charge(self.now, Some(self.partitions[slot].id), len);
         self.on_appended(flow, slot, len);
     }
 

@@ -89,6 +89,12 @@ impl Reads {
         self.wait(Pending { slot, then: Then::Stream(read) });
     }
 
+    /// Whether a client waits for a disk read of this log.
+    pub fn has_clients_of(&self, slot: Slot) -> bool {
+        let is_for_client = |then: &Then| matches!(then, Then::Read(..) | Then::Search(..));
+        self.pending.values().any(|pending| pending.slot == slot && is_for_client(&pending.then))
+    }
+
     fn wait(&mut self, pending: Pending) {
         self.last_ticket += 1;
         self.pending.insert(self.last_ticket, pending);
@@ -200,6 +206,7 @@ impl Replicas {
             partition.waiters.watch(end.max(op.from), to);
         }
         self.stats.bytes_read += bytes as u64;
+        self.usage.charge(self.now, Some(partition.id), bytes);
         let out = ReadOut { records, watching, aborted, ..ends_of(partition) };
         self.answer(to, Answer::Read(Ok(out)));
     }

@@ -49,10 +49,18 @@ impl Partitions {
         })
     }
 
+    pub fn put(&mut self, slot: Slot, partition: Box<Partition>) {
+        let at = slot.0 as usize;
+        self.slots.resize_with(self.slots.len().max(at + 1), || None);
+        self.slots[at] = Some(partition);
+    }
+
+    pub fn take(&mut self, slot: Slot) -> Option<Box<Partition>> {
+        self.slots.get_mut(slot.0 as usize)?.take()
+    }
+
     pub fn remove(&mut self, slot: Slot) {
-        if let Some(place) = self.slots.get_mut(slot.0 as usize) {
-            *place = None;
-        }
+        self.take(slot);
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Partition> {

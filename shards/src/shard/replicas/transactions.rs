@@ -49,6 +49,12 @@ struct Parked {
     appends: VecDeque<(ReplyTo, Op)>,
 }
 
+impl Unverified {
+    pub fn has(&self, partition: PartitionId) -> bool {
+        self.numbers.keys().any(|(of, _)| *of == partition)
+    }
+}
+
 impl Replicas {
     /// Returns the operation if it can run now. A transactional append may have to wait until the coordinator confirms
     /// that the partition belongs to the transaction. Such an append is queued, and the result is `None`.

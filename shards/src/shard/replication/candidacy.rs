@@ -32,7 +32,7 @@ pub(super) struct Candidacies {
     pub elected: Map<PartitionId, Elected>,
     pub quorums: Map<PartitionId, Quorum>,
     /// The assignments that name this node as leader, of candidates and of leaders that compare.
-    leads: Map<Slot, Assignment>,
+    pub leads: Map<Slot, Assignment>,
     pub all: BTreeMap<Slot, Candidate>,
 }
 
@@ -212,8 +212,11 @@ impl Replication {
             self.candidacies.all.insert(slot, Candidate::new(Vec::new(), self.now));
         }
         let answers = &mut self.candidacies.all.get_mut(&slot).expect("it stands").answers;
-        answers.retain(|earlier| earlier.node != answer.node);
+        let earlier = answers.extract_if(.., |earlier| earlier.node == answer.node).next();
         answers.push(answer);
+        earlier
+            .into_iter()
+            .for_each(|earlier| self.displace(replicas, (earlier.conn, earlier.asked.handle), conn));
         self.decide(replicas, slot);
         true
     }

@@ -282,6 +282,10 @@ impl Replication {
             self.refuse(conn, handle, reason);
             return Ok(());
         };
+        if self.frozen == Some(slot) {
+            self.refuse(conn, handle, Refusal::Moved { shard: replicas.shard });
+            return Ok(());
+        }
         if replicas.is_stopping || replicas.is_lease_over() {
             self.refuse(conn, handle, Refusal::Unavailable);
             return Ok(());
@@ -297,6 +301,7 @@ impl Replication {
                     self.subscribers.get(&slot).into_iter().flatten().find(|s| s.node == node).copied();
                 if let Some(before) = before {
                     self.end_subscription(before.conn, before.handle);
+                    self.displace(replicas, (before.conn, before.handle), conn);
                 }
                 self.subscribers.entry(slot).or_default().push(Subscriber { node, conn, handle });
                 let next = asked.offset;
@@ -342,6 +347,14 @@ impl Replication {
         self.counters.subscriptions_refused += 1;
         if let Some(encoder) = self.say(conn) {
             encoder.from_leader(FromLeader::Refused { handle, reason });
+        }
+    }
+
+    /// Has a follower subscribe again whose subscription was replaced by one on the stream `by`. If the follower has
+    /// changed shards, the older of the two may have arrived last.
+    pub(super) fn displace(&mut self, replicas: &Replicas, (conn, handle): (ConnId, Handle), by: ConnId) {
+        if conn != by {
+            self.refuse(conn, handle, Refusal::Moved { shard: replicas.shard });
         }
     }
 
@@ -611,7 +624,8 @@ impl Replication {
                 *until = after(self.now.max(*until), bytes as u64, rate);
             }
             if let Some(rate) = self.config.catch_up_bytes_per_second {
-                *catch_up_from = after(self.now.max(*catch_up_from), bytes as u64, rate);
+                let time = after(self.now, bytes as u64, rate) - self.now;
+                *catch_up_from = self.catch_up_pacer.reserve(self.now, time);
             }
         }
         let counts = partition.in_sync().is_some_and(|in_sync| in_sync.counts(stream.node));

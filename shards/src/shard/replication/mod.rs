@@ -13,6 +13,7 @@ mod bursts;
 mod candidacy;
 mod fill;
 mod following;
+mod handoff;
 mod in_sync;
 mod leading;
 mod repair;
@@ -29,6 +30,7 @@ use bytes::Bytes;
 use super::io::Out;
 use super::replicas::Replicas;
 use super::{PeerInput, ReplicationConfig};
+use crate::budgets::Pacer;
 use crate::front::CloseReason;
 use crate::front::Throttles;
 use crate::ids::{ConnId, Map, NodeId, RegistrationEpoch, ShardId};
@@ -44,6 +46,7 @@ use crate::time::{Instant, TimerTable};
 use bursts::Bursts;
 use candidacy::Candidacies;
 use following::{Following, Inbox};
+pub(super) use handoff::Role;
 use leading::{Outflow, Subscriber};
 use repair::Repairs;
 use stalls::Stalls;
@@ -118,6 +121,10 @@ pub(super) struct Replication {
     isr_proposals: Vec<IsrChange>,
     /// Followers outside the ISR are sent no records before this time.
     catch_up_from: Instant,
+    /// Holds all shards of the node to the rate for those followers.
+    pub catch_up_pacer: Pacer,
+    /// The replica that is about to leave the shard, and takes no new subscriptions.
+    frozen: Option<Slot>,
     throttles: Throttles,
     /// For each throttled follower node, the time at which sending may resume. The key `None` stands for the throttle
     /// that all followers share.
@@ -175,6 +182,8 @@ impl Replication {
             news: BTreeSet::new(),
             isr_proposals: Vec::new(),
             catch_up_from: Instant::ZERO,
+            catch_up_pacer: Pacer::default(),
+            frozen: None,
             throttles: Throttles::new(),
             throttled_until: BTreeMap::new(),
             throttled: Vec::new(),
@@ -192,6 +201,7 @@ impl Replication {
         {
             // The pause that the old limit caused may be long.
             self.catch_up_from = self.now;
+            self.catch_up_pacer.reset();
             self.go_on_catching_up();
         }
     }

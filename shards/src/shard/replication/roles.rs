@@ -81,7 +81,7 @@ impl Replication {
 
     /// Completes the pending requests that are now satisfied, and proposes an ISR change if necessary. Call this when
     /// committed metadata makes this replica the leader, or confirms it as the leader.
-    fn begin_to_lead(&mut self, replicas: &mut Replicas, slot: Slot) {
+    pub(super) fn begin_to_lead(&mut self, replicas: &mut Replicas, slot: Slot) {
         replicas.settle(slot);
         if replicas.partitions[slot].in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
             self.arm_lag();

@@ -42,6 +42,10 @@ impl Replication {
         self.stalls.peers.get(&node).is_some_and(|&until| self.now < until)
     }
 
+    pub(super) fn has_stalled_disk(&self) -> bool {
+        self.stalls.since.is_some()
+    }
+
     /// Whether `node` should leave ISRs for its stalled disk, which is pointless while this shard's is no better.
     pub(super) fn is_worse(&self, node: NodeId) -> bool {
         self.stalls.since.is_none() && self.is_stalled(node)

@@ -60,9 +60,11 @@ impl Replication {
     ) {
         let partition = &replicas.partitions[slot];
         let (log_start, end) = (partition.log_start(), partition.log_end());
+        // A log that ends before removed tombstones has to start anew, which only a follower does (rule R40).
+        let first = log_start.max(partition.removal.removed);
         let message = match last_epoch.map(|epoch| (epoch, partition.end_of_epoch(epoch))) {
             Some((epoch, Some(known))) if known.epoch < epoch || known.end < from => Repair::Diverges(known),
-            None | Some((_, Some(_))) if (log_start..end).contains(&from) => {
+            None | Some((_, Some(_))) if (first..end).contains(&from) => {
                 let want = Want { from, to: end, cleaned: Offset::ZERO, anchor: None };
                 return self.supply(replicas, slot, to, want, true);
             }

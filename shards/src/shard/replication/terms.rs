@@ -79,13 +79,14 @@ impl Replication {
     }
 
     /// Lets a damaged follower start anew, if it is its turn (rule R40). Its log may hold the last copy of what the leader
-    /// lacks. The leader knows all of its own holes by the time that one follower has copied everything.
+    /// lacks, perhaps without knowing it. So another follower must have all that is committed.
     pub(super) fn let_start_anew(&mut self, replicas: &Replicas, slot: Slot, to: Subscriber) {
+        let (own, all) =
+            (replicas.standing(slot), replicas.partitions[slot].in_sync().map_or(0, |of| of.replicas()));
         let damaged = self.standings(slot).filter(|(_, log)| log.has_holes).map(|(of, _)| of.node);
-        let removed = replicas.partitions[slot].removal.removed;
-        let is_its_turn = damaged.min() == Some(to.node)
-            && !replicas.standing(slot).has_holes
-            && self.standings(slot).all(|(of, log)| of.node == to.node || log.log_end >= removed);
+        let has_copy = all < 3
+            || self.standings(slot).any(|(of, log)| of.node != to.node && log.log_end >= own.high_watermark);
+        let is_its_turn = damaged.min() == Some(to.node) && !own.has_holes && has_copy;
         if is_its_turn
             && self.is_of_level_7(to.conn)
             && let Some(encoder) = self.say(to.conn)

@@ -141,6 +141,9 @@ impl World {
                 }
                 Output::LocalReply { id, reply } => self.local.push((id, reply)),
                 Output::AskForLease { .. } | Output::AnswerLease { .. } | Output::CallTxn { .. } => {}
+                Output::KeepWithArrivals { .. } | Output::Moved { .. } => {
+                    unreachable!("nothing changes shards")
+                }
                 Output::Ready => assert!(!std::mem::replace(&mut self.ready, true), "ready once"),
                 Output::Stopped { late, clean } => self.stopped = Some((late, clean.is_some())),
                 Output::Fatal(reason) => self.fatal = Some(reason),
@@ -209,6 +212,7 @@ impl World {
             }
             FromControl::IsrRefused { partition, refusal, .. } => state.refused.push((partition, refusal)),
             FromControl::CatchUpLimit(_) | FromControl::Repair(_) => {}
+            FromControl::Handoff(..) | FromControl::Placed(..) => unreachable!("nothing changes shards"),
             FromControl::Lease { until } => state.lease = Some(until),
             FromControl::Stats { .. } | FromControl::Op { .. } | FromControl::Verified { .. } => {}
         }

@@ -149,9 +149,9 @@ function metered(title, rows, key, format) {
 }
 
 /** Shows one page of rows. With `total`, the node has chosen them; without it, they are sorted and paged here. */
-function table(rows, columns, { none, total } = {}) {
-  const isWhole = total == null;
-  const skip = Number(route.skip) || 0;
+function table(rows, columns, { none, total, isShort } = {}) {
+  const isWhole = total == null && !isShort;
+  const skip = isShort ? 0 : Number(route.skip) || 0;
   const sorted = isWhole && columns.find(({ title, key }) => key && title === route.sort);
   total ??= rows.length;
   if (!total) return empty(none);
@@ -459,7 +459,18 @@ function group({ group, partitions, total }) {
   ];
 }
 
-function moves({ moves, total }) {
+function handoffTable(handoffs) {
+  return handoffs.length > 0 && [h('h2', 'Latest moves between cores'), table(handoffs, [
+    column('Partition', row => link(partitionName(row), { view: 'topic', name: row.topic }), '.long'),
+    column('From', row => coreName(row.node, row.from)),
+    column('To', row => link(`core ${row.to}`, { view: 'cores', node: row.node, core: row.to })),
+    column('When', row => `${seconds(row.ago_ms / 1000)} ago`, '.number'),
+  ], { isShort: true })];
+}
+
+const withHandoffs = async data => Object.assign(...(await Promise.all([data, api('handoffs')])));
+
+function moves({ moves, total, handoffs }) {
   const without = (move, others) => move.replicas.filter(node => !others.includes(node)).map(node => h('span.chip', node));
   return [
     heading('Moves', 'New replicas copy the log and join the ISR. Only then are the old ones dropped.'),
@@ -477,6 +488,7 @@ function moves({ moves, total }) {
       moves.length ? byAdmin('Cancel a move', 'partition cancel', partitionName(moves[0]))
         : byAdmin('Move one partition', 'partition move TOPIC:0 --to 1,2,3'),
     ]),
+    handoffTable(handoffs),
   ];
 }
 
@@ -523,7 +535,15 @@ function coreColumn(core, fullRate, bounds) {
     core.turns && !core.is_silent && turnBars(core.turns, bounds));
 }
 
-function cores({ nodes, turn_bounds_us }) {
+/** Draws each core of a node as a square that darkens with its load. Those that have columns are framed. */
+function heat({ id, cores, busy_percent }) {
+  return [h('b', `Node ${id}`), h('', busy_percent.map((busy, core) => h(cores.some(({ shard }) => shard === core) ? 'a.shown' : 'a', {
+    href: href({ view: 'cores', node: id, core }), style: `--share: ${busy ?? 100}%${busy == null || busy >= 90 ? '; --water: var(--warning)' : ''}`,
+    title: `Node ${id} core ${core}: ${busy == null ? 'no answer' : `${busy}% busy`}`, tabindex: core % 8 ? -1 : null,
+  })))];
+}
+
+function cores({ nodes, turn_bounds_us, handoffs }) {
   const all = nodes.flatMap(node => node.cores);
   const fullRate = max(all, core => core.bytes_written) * 1.06 || 1;
   const busiest = all.flatMap(core => core.busiest).sort((a, b) => b.bytes_in - a.bytes_in);
@@ -531,9 +551,12 @@ function cores({ nodes, turn_bounds_us }) {
     .map(name => [name, hueOf(name)]).sort().map(([name, style]) => h('small', h('i.block', { style }), name));
   return [
     heading('Cores', 'A block is a partition, as tall as the bytes written to it. Leaders are solid, followers are pale.'),
-    h('.hosts', nodes.map(node => h('section.card.stack', { style: `--cores: ${node.cores.length}` },
+    nodes.some(node => node.cores.length < node.busy_percent.length) && h('.card.stack',
+      h('small', 'A square is a core, as dark as it is busy. Choose one to see it and its neighbours.'), h('.heat', nodes.map(heat))),
+    h('.hosts', nodes.filter(node => node.cores.length).map(node => h('section.card.stack', { style: `--cores: ${node.cores.length}` },
       h('h2', `Node ${node.id}`), h('.cores', node.cores.map(core => coreColumn(core, fullRate, turn_bounds_us)))))),
     h('.row', legend.length ? legend : h('small', 'Nothing is being written.')),
+    handoffTable(handoffs),
   ];
 }
 
@@ -598,8 +621,8 @@ function streamState({ to }) {
   return to.out_of_sync ? badge('notice', `${count(to.out_of_sync)} catching up`) : badge('good', 'in sync');
 }
 
-function streams() {
-  const rows = state.cluster.nodes.flatMap(({ id, figures }) => figures?.streams.map(stream => ({ node: id, ...stream })) ?? []);
+function streams({ nodes }) {
+  const rows = nodes.flatMap(({ id, figures }) => figures?.streams.map(stream => ({ node: id, ...stream })) ?? []);
   const credit = ({ to }) => 1 - to.credit_bytes / (to.window_bytes || 1);
   return [
     heading('Streams', 'A leading core pushes records to each following core, as far as the follower’s credit allows.'),
@@ -625,10 +648,10 @@ const VIEWS = {
   groups: { title: 'Groups', draw: groups, load: () => api('groups') },
   group: { parent: 'groups', draw: group, load: () => api('group', { name: route.name, skip: route.skip }) },
   nodes: { title: 'Nodes', draw: nodes },
-  moves: { title: 'Moves', draw: moves, load: () => api('moves', { skip: route.skip }) },
-  cores: { title: 'Cores', draw: cores, load: () => api('cores') },
-  time: { title: 'Record time', draw: time, load: () => api('cores') },
-  streams: { title: 'Streams', draw: streams },
+  moves: { title: 'Moves', draw: moves, load: () => withHandoffs(api('moves', { skip: route.skip })) },
+  cores: { title: 'Cores', draw: cores, load: () => withHandoffs(api('cores', { only: 'near', node: route.node, core: route.core })) },
+  time: { title: 'Record time', draw: time, load: () => api('cores', { only: 'slowest' }) },
+  streams: { title: 'Streams', draw: streams, load: () => api('overview') },
 };
 const TABS = Object.keys(VIEWS).filter(name => VIEWS[name].title);
 const [nav, status, main, footer] = ['nav', '#status', 'main', 'footer'].map(selector => document.querySelector(selector));
@@ -665,7 +688,7 @@ function update(change) {
       h('p', cluster && `These figures are from ${utc(state.history.at(-1).at).slice(11, 19)} UTC. `,
         'Every other node has this page too.'), h('small', lost))),
     error && !lost && empty(error),
-    (data || route.view === 'streams') && silent.length > 0 && badge('warning', `Figures of node ${silent.map(node => node.id).join(', ')} are missing.`),
+    data && silent.length > 0 && badge('warning', `Figures of node ${silent.map(node => node.id).join(', ')} are missing.`),
     cluster && (data || !view.load) && view.draw(data),
   ]);
   patch(footer, [
@@ -733,6 +756,6 @@ addEventListener('keydown', event => {
 });
 
 onRoute();
-poll(OVERVIEW_EVERY_MS, () => api('overview').then(
+poll(OVERVIEW_EVERY_MS, () => api('overview', { brief: true }).then(
   cluster => ({ cluster, history: historyWith(cluster), lost: null }),
   error => ({ lost: error.message })), true);

@@ -4,6 +4,7 @@
 //! time. The simulation delays the delivery of entries and drops some proposals. It elects a new leader when the
 //! current leader cannot reach a majority. It also delivers leases, and gossip about nodes that died or joined.
 
+mod handoffs;
 mod leader;
 mod operator;
 
@@ -16,10 +17,12 @@ use highwater::metadata::command::Entry;
 use highwater::metadata::image::{FeatureLevel, Incarnation};
 use highwater::metadata::placement::Placement;
 use highwater::metadata::request::{Reply, Request};
+use highwater_shards::handoff::{Homes, Report};
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
 use highwater_shards::mail::{Assignment, FromControl, Op, ToControl};
 use highwater_shards::time::Instant;
 
+use self::handoffs::Handoffs;
 use self::leader::is_reached;
 use super::config::Config;
 use super::groups::{self, Groups};
@@ -62,6 +65,7 @@ pub struct Planes {
     last_lease: u64,
     stops_before_registration: u64,
     handovers: u64,
+    handoffs: Handoffs,
     groups: Groups,
     transactions: Workload,
 }
@@ -85,6 +89,8 @@ pub enum Event {
     Tick,
     /// Creates the topics once all nodes are registered.
     Create,
+    /// An operator moves a replica to another shard of its node.
+    Handoff,
     /// A proposal reaches the leader of the metadata log.
     Arrive {
         origin: Origin,
@@ -162,10 +168,11 @@ impl Planes {
                 }
                 message => cx.out.push((node, shard, translated(message, cx.config))),
             },
-            Output::Keep { id, changes } => {
-                let at = cx.now + cx.rng.between(Duration::from_micros(100), Duration::from_millis(3));
-                cx.later.push((at, to_host(node, life, host::Event::Keep(id, changes))));
+            Output::Keep { id, changes } => keep(node, life, host::Event::Keep(id, changes, Vec::new()), cx),
+            Output::KeepWithArrivals { id, changes, arrivals } => {
+                keep(node, life, host::Event::Keep(id, changes, arrivals), cx);
             }
+            Output::Moved { result, .. } => self.on_moved(node, &result, cx),
             Output::AskForLease { asking, asked, .. } => {
                 if cx.net.is_open(node, cx.net.controller()) {
                     cx.later.push((soon, Event::Asked { node, life, asking, asked }));
@@ -301,6 +308,11 @@ impl Planes {
     }
 }
 
+fn keep(node: usize, life: u32, write: host::Event, cx: &mut Cx<'_>) {
+    let at = cx.now + cx.rng.between(Duration::from_micros(100), Duration::from_millis(3));
+    cx.later.push((at, to_host(node, life, write)));
+}
+
 pub(super) fn to_host(node: usize, life: u32, event: host::Event) -> Event {
     Event::Node(node, life, ForNode::Host(event))
 }
@@ -352,6 +364,7 @@ impl Plane<SimWire> for Planes {
             last_lease: 0,
             stops_before_registration: 0,
             handovers: 0,
+            handoffs: Handoffs::default(),
             groups: Groups::default(),
             transactions: Workload::default(),
         }
@@ -360,6 +373,9 @@ impl Plane<SimWire> for Planes {
     fn begin(&mut self, cx: &mut Cx<'_>) -> Verdict {
         cx.later.push((cx.now + self.patience, Event::Tick));
         cx.later.push((cx.now + self.patience * 4, Event::Create));
+        if cx.config.handoff_every.is_some() {
+            cx.later.push((cx.now + cx.config.peace / 2, Event::Handoff));
+        }
         self.groups.begin(cx.config, cx);
         if let Some(Damage::OneNode(victim)) = cx.config.damage {
             cx.judge.victim = Some(node_id(victim));
@@ -404,6 +420,7 @@ impl Plane<SimWire> for Planes {
 
     fn down(&mut self, node: usize) {
         self.members[node].host.end();
+        self.handoffs.on_down(node);
         // The other nodes notice this at the next heartbeat.
     }
 
@@ -427,6 +444,10 @@ impl Plane<SimWire> for Planes {
                 cx.judge.tell(|| format!("node {} wishes {handovers:?}", node_id(node)));
                 self.handovers += handovers.len() as u64;
                 ToControl::HandOver(handovers)
+            }
+            ToControl::Handoff(report) => {
+                self.handoffs.done += u64::from(matches!(report, Report::Arrived(_)));
+                ToControl::Handoff(report)
             }
             ToControl::Stopped => ToControl::Stopped,
             ToControl::Dial { .. } | ToControl::Stats { .. } => return Ok(()),
@@ -455,6 +476,7 @@ impl Plane<SimWire> for Planes {
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
         match event {
             Event::Tick => self.on_tick(cx),
+            Event::Handoff => self.hand_off(cx),
             Event::Transaction(number) => {
                 if self.is_healing {
                     self.transactions.heal();
@@ -564,7 +586,12 @@ impl Plane<SimWire> for Planes {
     }
 
     fn unrest(&self) -> Option<String> {
-        self.replicas_unrest().or_else(|| self.groups.unrest()).or_else(|| self.transactions.unrest())
+        let unrest = self.replicas_unrest().or_else(|| self.handoffs.unrest());
+        unrest.or_else(|| self.groups.unrest()).or_else(|| self.transactions.unrest())
+    }
+
+    fn homes(&self, node: usize) -> Option<Homes> {
+        Some(self.members[node].host.homes())
     }
 
     fn registration(&self, node: usize) -> Option<RegistrationEpoch> {
@@ -581,6 +608,7 @@ impl Plane<SimWire> for Planes {
         counts.stops_before_registration = self.stops_before_registration;
         (counts.transactions_committed, counts.aborted_batches_skipped) = self.transactions.checker.counts();
         counts.handovers = self.handovers;
+        counts.handoffs = self.handoffs.done;
         counts.group_commits = self.groups.commits;
         counts.group_rebalances = self.groups.rebalances;
     }

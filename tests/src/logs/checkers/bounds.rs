@@ -17,10 +17,15 @@ fn turn(config: &StorageConfig) -> u64 {
     (config.journal.chunk_bytes_max + 2 * config.journal.batch_bytes_max) as u64 + 16 * 1024
 }
 
+/// Returns the size of the largest journal file.
+fn file_bytes(config: &StorageConfig) -> u64 {
+    config.journal.file_bytes.max((config.journal.batch_bytes_max as u64 + 8400).next_multiple_of(8192))
+}
+
 pub fn check(config: &StorageConfig, stats: &StorageStats, phase: Phase) -> Verdict {
     // Recovery adds what one read of the journal returns. If logs are
     // rebuilt, nothing can be moved to segments before recovery ends.
-    let replayed = if phase == Phase::Recovering { 2 * config.journal.file_bytes } else { 0 };
+    let replayed = if phase == Phase::Recovering { 2 * file_bytes(config) } else { 0 };
     if stats.unmoved_bytes > config.unmoved_bytes_max + turn(config) + replayed {
         let most = config.unmoved_bytes_max;
         return Err(broken(NAME, format!("{} bytes are not moved; {most} may be", stats.unmoved_bytes)));
@@ -32,7 +37,7 @@ pub fn check(config: &StorageConfig, stats: &StorageStats, phase: Phase) -> Verd
 /// The limit can change at each restart, so `most` is the largest limit configured so far.
 pub fn check_journal(config: &StorageConfig, most: u64, bytes: u64) -> Verdict {
     // Two of the files beyond the spares may be ready ahead.
-    let spare = config.journal.file_bytes * (config.journal.spare_files_max as u64 + 5);
+    let spare = file_bytes(config) * (config.journal.spare_files_max as u64 + 5);
     if bytes > most + spare {
         return Err(broken(
             NAME,
@@ -46,7 +51,7 @@ pub fn check_journal(config: &StorageConfig, most: u64, bytes: u64) -> Verdict {
 /// `live_bytes` is the number of journal bytes that recovery would read.
 pub fn check_idle(config: &StorageConfig, stats: &StorageStats, logs: u64, live_bytes: u64) -> Verdict {
     // Only whole files are released, and one is still being filled.
-    let most = config.checkpoint_bytes + config.journal.file_bytes * 5;
+    let most = config.checkpoint_bytes + file_bytes(config) * 5;
     if live_bytes > most {
         return Err(broken(
             NAME,

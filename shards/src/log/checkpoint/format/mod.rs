@@ -51,6 +51,8 @@
 //!   batch. The state is encoded as above. An unknown producer has epoch 0 and no batches;
 //! - the transaction state (`ledger`), only if the log has transactions; see `format/ledger.rs`.
 //!
+//! A deleted log has the record of an empty one. So has a log that went to another shard, with `cleaned` at 2^63 - 1.
+//!
 //! A damaged log has a second record; see `format/damage.rs`.
 
 mod damage;
@@ -80,6 +82,8 @@ const VERSION_ADOPTED: u32 = 3;
 const VERSION_TRANSACTIONS: u32 = 4;
 /// The format version that a checkpoint needs while any of its logs is damaged.
 const VERSION_DAMAGE: u32 = 5;
+/// The version of a checkpoint with a [departure](LogState::departure). Earlier releases would take that for a deletion.
+const VERSION_DEPARTURE: u32 = 6;
 const HEADER_BYTES: usize = 32;
 /// Size in bytes of a record's fixed-length fields, which precede the varints.
 const RECORD_HEADER_BYTES: usize = 24;
@@ -186,7 +190,9 @@ impl Encoder {
 
 /// Returns the oldest format version that can hold `log`.
 fn version_for(log: &LogState) -> u32 {
-    if log.ledger.is_some() {
+    if log.is_departure() {
+        VERSION_DEPARTURE
+    } else if log.ledger.is_some() {
         VERSION_TRANSACTIONS
     } else if log.segments.iter().any(SegmentMeta::is_adopted) {
         VERSION_ADOPTED
@@ -337,7 +343,7 @@ impl Checkpoint {
         let (header, mut left) = before.split_at(HEADER_BYTES);
         let mut crc = check(header, 4, 0).ok_or(BadCheckpoint::Crc(0))?;
         let version = u32_at(header, 8);
-        if !(VERSION..=VERSION_DAMAGE).contains(&version) {
+        if !(VERSION..=VERSION_DEPARTURE).contains(&version) {
             return Err(BadCheckpoint::Version(version));
         }
         let (mut logs, mut damaged) = (Vec::new(), BTreeMap::new());

@@ -26,7 +26,7 @@ pub fn recycled() -> Rig {
 }
 
 fn files(rig: &Rig) -> Vec<u64> {
-    rig.disk.files.keys().map(|file| file.0).collect()
+    rig.disk.files.keys().map(number).collect()
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn more_spares_than_are_kept_are_removed() {
     assert_eq!(rig.disk.recycled, 1);
     // A removed file that comes back is a spare again.
     rig.stop();
-    rig.disk.files.insert(FileNo(2), rig.disk.files[&FileNo(7)].clone());
+    rig.disk.files.insert(name(2), rig.disk.files[&name(7)].clone());
     for is_lost in [true, false] {
         rig.is_checkpoint_lost = is_lost;
         rig.restart();
@@ -124,7 +124,7 @@ fn spare_is_not_touched_before_a_header_without_it_is_durable() {
     for _ in 0..7 {
         rig.sync(5000);
         rig.poll();
-        while let Some(i) = rig.disk.in_flight.iter().position(|f| !matches!(f.op, DiskOp::Recycle { .. })) {
+        while let Some(i) = rig.disk.in_flight.iter().position(|f| !matches!(f.0, DiskOp::Recycle { .. })) {
             rig.complete(i);
             rig.poll();
         }
@@ -182,7 +182,7 @@ fn chunk_that_a_checkpoint_begins_with_must_be_there() {
     for damage in 0..4 {
         rig.disk = disk.clone();
         match damage {
-            0 => drop(rig.disk.files.remove(&FileNo(1))),
+            0 => drop(rig.disk.files.remove(&name(1))),
             1 => rig.disk.raw(1)[SECTOR + 20] ^= 1,
             2 => rig.disk.raw(1)[20] ^= 1,
             _ => rig.disk.raw(1).fill(0),
@@ -217,7 +217,7 @@ fn clean_start_reads_one_place_and_writes_nothing() {
         assert_eq!(rig.report.unwrap().cut, None);
         assert_eq!(rig.doing(), "");
         for (no, file) in &before.files {
-            assert!(rig.disk.files.get(no).is_none_or(|now| now.content() == file.content()));
+            assert!(rig.disk.files.get(no).is_none_or(|now| now.content == file.content));
         }
         rig.stop();
     }
@@ -376,7 +376,7 @@ fn journal_without_a_durable_chunk_resumes_where_its_life_began() {
     rig.sync(5000);
     rig.poll();
     assert_eq!(rig.save(rig.journal.last_lsn()), Resume::Clean { end, sequence: 1 });
-    rig.disk.kill(&mut Random(3));
+    rig.disk.crash(&mut Random(3), false);
     rig.restart();
     fill(&mut rig, 2);
     rig.lose_power(1);

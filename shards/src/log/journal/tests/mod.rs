@@ -1,7 +1,6 @@
 //! Tests of the journal on a disk that crashes; see [`model`] and [`rig`].
 
 mod checkpoint;
-mod model;
 mod random;
 mod recovery;
 mod rig;

@@ -91,9 +91,9 @@ fn random_lives(seed: u64) -> Tally {
             tally.clean += 1;
         }
         if random.one_in(2) {
-            rig.disk.lose_power(&mut random);
+            rig.disk.crash(&mut random, true);
         } else {
-            rig.disk.kill(&mut random);
+            rig.disk.crash(&mut random, false);
         }
         rig.disk.is_full = false;
         rig.is_checkpoint_lost = random.one_in(4);
@@ -106,7 +106,7 @@ fn random_lives(seed: u64) -> Tally {
                     rig.complete(0);
                 }
             }
-            rig.disk.lose_power(&mut random);
+            rig.disk.crash(&mut random, true);
             rig.is_checkpoint_lost = random.one_in(4);
             rig.begin_life();
         }

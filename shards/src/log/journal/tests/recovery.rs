@@ -4,7 +4,6 @@ use bytes::BytesMut;
 
 use super::super::*;
 use super::checkpoint::{fill, recycled};
-use super::model::op_no;
 use super::rig::*;
 use crate::log::random::Random;
 
@@ -128,8 +127,8 @@ fn gap() -> Rig {
     rig.sync(3000);
     rig.poll();
     assert_eq!(rig.doing(), "write write");
-    let later = rig.disk.in_flight.iter().map(|f| op_no(&f.op)).max().unwrap();
-    let index = rig.disk.in_flight.iter().position(|f| op_no(&f.op) == later).unwrap();
+    let later = rig.disk.in_flight.iter().map(|f| op_no(&f.0)).max().unwrap();
+    let index = rig.disk.in_flight.iter().position(|f| op_no(&f.0) == later).unwrap();
     rig.complete(index);
     rig.lose_in_flight();
     rig.disk.settle();
@@ -238,7 +237,7 @@ fn torn_chunk_is_not_made_whole_by_equal_bytes_of_a_later_one() {
     rig.poll();
     while !rig.disk.in_flight.is_empty() {
         let before = rig.disk.raw(0).clone();
-        let op = rig.disk.in_flight[0].op.clone();
+        let op = rig.disk.in_flight[0].0.clone();
         rig.complete(0);
         if let DiskOp::Write { position, parts, .. } = op
             && parts.iter().map(Bytes::len).sum::<usize>() > SECTOR
@@ -306,7 +305,7 @@ fn header_of_a_file_without_chunks_is_written_again() {
     assert_eq!(rig.replayed.len(), 0);
     rig.sync(3000);
     rig.poll();
-    let DiskOp::Write { position, .. } = rig.disk.in_flight[0].op else { panic!("{}", rig.doing()) };
+    let DiskOp::Write { position, .. } = rig.disk.in_flight[0].0 else { panic!("{}", rig.doing()) };
     assert_eq!(position, 0);
 }
 
@@ -320,7 +319,7 @@ fn chunks_that_were_never_synced_are_synced_before_they_count() {
     rig.poll();
     rig.complete_kind("write");
     // The process is killed. The machine loses power only after the next incarnation has recovered.
-    rig.disk.kill(&mut Random(1));
+    rig.disk.crash(&mut Random(1), false);
     rig.restart();
     assert_eq!(rig.flushed, 20);
     for seed in 0..20 {
@@ -370,7 +369,7 @@ fn missing_file_is_damage() {
     for missing in [0, 1] {
         let (mut rig, at) = chunks(40, 3000);
         assert!(at[39].file.0 > 1);
-        rig.disk.files.remove(&FileNo(missing));
+        rig.disk.files.remove(&name(missing));
         rig.begin_life();
         rig.run();
         assert!(matches!(rig.fatal, Some(FatalReason::JournalDamaged { .. })), "{:?}", rig.fatal);
@@ -438,7 +437,7 @@ fn spare_of_another_size_is_prepared_again() {
         rig.sync(5000);
         rig.run();
     }
-    let sizes: Vec<_> = rig.disk.files.values().map(|f| f.content().len() / SECTOR).collect();
+    let sizes: Vec<_> = rig.disk.files.values().map(|f| f.content.len() / SECTOR).collect();
     assert_eq!(sizes[..3], [16, 32, 32]);
     rig.restart();
     assert_eq!(rig.flushed, 33);
@@ -465,11 +464,11 @@ fn every_flipped_byte_is_noticed_or_means_nothing() {
         let last_chunk = *rig.markers.iter().rev().nth(1).map(|(_, n)| n).unwrap();
         let (mut refused, mut cut, mut same) = (0, 0, 0);
         for (&file, content) in &disk.files {
-            let content = content.content();
+            let content = &content.content;
             let used = content.iter().rposition(|&b| b != 0).map_or(0, |n| n + 100);
             for at in 0..used {
                 rig.disk = disk.clone();
-                rig.disk.raw(file.0)[at] ^= 1 << (at % 8);
+                rig.disk.raw(number(&file))[at] ^= 1 << (at % 8);
                 rig.begin_life();
                 // The loop ends with recovery, before the journal prepares its next file.
                 while rig.report.is_none() && rig.fatal.is_none() {

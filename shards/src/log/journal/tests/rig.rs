@@ -9,13 +9,13 @@ pub use std::time::Duration;
 pub use bytes::Bytes;
 
 use super::super::*;
-use super::model::Disk;
 use crate::batch::{BatchBuilder, put_patched};
 pub use crate::ids::ShardId;
 use crate::ids::{PartitionIndex, TopicId};
-pub use crate::log::disk::{DiskError, FileNo, SECTOR};
+pub use crate::log::disk::{DiskError, FileName, FileNo, SECTOR};
 pub(super) use crate::log::journal::chunk::{CHUNK_HEADER_BYTES, ChunkHeader, ENTRY_HEADER_BYTES};
 use crate::log::random::Random;
+use crate::log::test_disk::Disk;
 
 pub const SEC: u64 = SECTOR as u64;
 
@@ -326,7 +326,7 @@ impl Rig {
             .disk
             .in_flight
             .iter()
-            .map(|f| match &f.op {
+            .map(|f| match &f.0 {
                 DiskOp::List { .. } => "list",
                 DiskOp::Prepare { .. } | DiskOp::Allocate { .. } => "prepare",
                 DiskOp::Recycle { .. } => "recycle",
@@ -363,7 +363,7 @@ impl Rig {
         self.disk
             .in_flight
             .iter()
-            .position(|f| is(&f.op))
+            .position(|f| is(&f.0))
             .unwrap_or_else(|| panic!("no {kind}: {}", self.doing()))
     }
 
@@ -422,7 +422,7 @@ impl Rig {
     }
 
     pub fn lose_power(&mut self, seed: u64) {
-        self.disk.lose_power(&mut Random(seed));
+        self.disk.crash(&mut Random(seed), true);
     }
 
     pub fn lose_in_flight(&mut self) {
@@ -438,4 +438,19 @@ impl Rig {
 
 pub fn big() -> JournalConfig {
     JournalConfig { file_bytes: 4 << 20, chunk_bytes_max: 1 << 20, ..config() }
+}
+
+pub fn name(number: u64) -> FileName {
+    FileName::Journal(FileNo(number))
+}
+
+pub fn number(file: &FileName) -> u64 {
+    let FileName::Journal(FileNo(number)) = *file else { panic!("{file} is not of a journal") };
+    number
+}
+
+/// Returns the number of a write or a sync.
+pub fn op_no(op: &DiskOp) -> crate::log::disk::OpNo {
+    let (DiskOp::Write { op, .. } | DiskOp::Sync { op, .. }) = op else { panic!("{op:?}") };
+    *op
 }

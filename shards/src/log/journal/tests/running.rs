@@ -1,7 +1,6 @@
 //! Tests of the journal after recovery: write placement, group commit, file rollover, backpressure and shutdown.
 
 use super::super::*;
-use super::model::op_no;
 use super::rig::*;
 
 #[test]
@@ -44,8 +43,8 @@ fn group_of_several_chunks_is_written_plainly_and_synced_once() {
     rig.sync(5000);
     rig.poll();
     for _ in 0..3 {
-        let in_order = rig.disk.in_flight.iter().map(|f| op_no(&f.op)).min().unwrap();
-        let index = rig.disk.in_flight.iter().position(|f| op_no(&f.op) == in_order).unwrap();
+        let in_order = rig.disk.in_flight.iter().map(|f| op_no(&f.0)).min().unwrap();
+        let index = rig.disk.in_flight.iter().position(|f| op_no(&f.0) == in_order).unwrap();
         rig.complete(index);
         rig.poll();
     }
@@ -177,7 +176,7 @@ fn group_over_two_files_is_flushed_when_both_are_synced() {
     rig.poll();
     let mut syncs = Vec::new();
     while !rig.disk.in_flight.is_empty() {
-        if let DiskOp::Sync { file, .. } = rig.disk.in_flight[0].op {
+        if let DiskOp::Sync { file, .. } = rig.disk.in_flight[0].0 {
             assert!(rig.flushed < 17);
             syncs.push(file);
         }
@@ -244,8 +243,8 @@ fn chunks_without_room_are_written_again_and_nothing_is_appended_before() {
     rig.poll();
     assert_eq!(rig.doing(), "write write write");
     rig.complete(0);
-    let in_order = rig.disk.in_flight.iter().map(|f| op_no(&f.op)).min().unwrap();
-    let second = rig.disk.in_flight.iter().position(|f| op_no(&f.op) == in_order).unwrap();
+    let in_order = rig.disk.in_flight.iter().map(|f| op_no(&f.0)).min().unwrap();
+    let second = rig.disk.in_flight.iter().position(|f| op_no(&f.0) == in_order).unwrap();
     let event = rig.disk.find_no_room(second);
     rig.give(event);
     rig.poll();
@@ -282,7 +281,7 @@ fn late_file_is_waited_for_in_memory_up_to_a_bound() {
             Ok(_) => rig.poll(),
             Err(refused) => break refused,
         }
-        while let Some(i) = rig.disk.in_flight.iter().position(|f| !matches!(f.op, DiskOp::Prepare { .. })) {
+        while let Some(i) = rig.disk.in_flight.iter().position(|f| !matches!(f.0, DiskOp::Prepare { .. })) {
             rig.complete(i);
             rig.poll();
         }

@@ -90,8 +90,8 @@ fn damage_costs_only_the_chunks_that_it_hits() {
         (|rig| rig.disk.raw(1)[3 * SECTOR + 200..7 * SECTOR].fill(0), 17..21),
         (|rig| cut(rig, 20), 20..30),
         (|rig| cut(rig, 36), 36..40),
-        (|rig| drop(rig.disk.files.remove(&FileNo(0))), 0..15),
-        (|rig| drop(rig.disk.files.remove(&FileNo(1))), 15..30),
+        (|rig| drop(rig.disk.files.remove(&name(0))), 0..15),
+        (|rig| drop(rig.disk.files.remove(&name(1))), 15..30),
     ];
     for (harm, lost) in cases {
         for has_checkpoint in [true, false] {
@@ -125,7 +125,7 @@ fn a_file_that_the_disk_cannot_read_is_skipped() {
     rig.begin_life();
     rig.poll();
     while let Some(first) = rig.disk.in_flight.first() {
-        let event = match first.op {
+        let event = match first.0 {
             DiskOp::Read { file: FileName::Journal(FileNo(1)), .. } => rig.disk.fail(0, DiskError::Io(5)),
             _ => rig.disk.complete(0),
         };

@@ -4,7 +4,6 @@
 mod adoption;
 mod compaction;
 mod drops;
-mod model;
 mod quiet;
 mod random;
 mod rig;

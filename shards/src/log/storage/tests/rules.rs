@@ -214,7 +214,7 @@ fn a_full_journal_has_room_to_delete_a_log() {
     rig.rest();
     fill_disk(&mut rig, 10);
     rig.drop_log(0);
-    assert!(rig.storage.undropped.is_empty(), "the journal has the note");
+    assert!(rig.storage.removals.undropped.is_empty(), "the journal has the note");
 }
 
 #[test]
@@ -715,7 +715,7 @@ fn few_moves_are_in_flight_at_a_time_until_they_are_behind() {
         }
         let mut most = 0;
         while rig.complete_one() {
-            most = most.max(rig.storage.works);
+            most = most.max(rig.storage.moves.works);
         }
         rig.check_contents();
         most

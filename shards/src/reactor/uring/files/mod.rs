@@ -200,6 +200,11 @@ impl Files {
         self.partitions.evicted
     }
 
+    /// Closes the files of a partition that another shard now writes and removes.
+    pub fn close_folder(&mut self, partition: PartitionId) {
+        self.partitions.forget_folder(partition);
+    }
+
     /// Stops starting new work. Multi-step jobs end after their current step, and queued operations are dropped,
     /// because their events are no longer needed.
     pub fn stop(&mut self) {

@@ -12,6 +12,9 @@
 //! This module does not interpret the content of frames, and sends only the state machine's output.
 
 mod handshakes;
+mod moving;
+
+pub(super) use moving::Socket;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

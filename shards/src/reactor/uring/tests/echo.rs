@@ -207,6 +207,8 @@ impl Machine for Echo {
                 FromControl::Nodes(_)
                 | FromControl::IsrRefused { .. }
                 | FromControl::Repair(_)
+                | FromControl::Handoff(..)
+                | FromControl::Placed(..)
                 | FromControl::Op { .. }
                 | FromControl::CatchUpLimit(_)
                 | FromControl::Verified { .. }

@@ -4,7 +4,8 @@
 //! that shard share the link. The link closes when no partition needs it.
 //!
 //! Only the leader's node knows which of its shards owns a partition. The follower subscribes at the last known owner,
-//! or else at the node's first shard. A shard that is not the owner redirects the follower.
+//! or else at the shard with its own number, which placement prefers. A shard that is not the owner redirects the
+//! follower. If a shard cannot be reached it may not exist, so the follower turns to the first.
 //!
 //! Each subscription has a handle that is never reused, and the leader's messages carry it. So the follower can drop
 //! late messages for an earlier leader epoch or log position (rule R22 in `shards/README.md`).
@@ -144,11 +145,15 @@ impl Replication {
         if replicas.is_stopping {
             return;
         }
-        let link = remembered.filter(|(node, _)| *node == leader).unwrap_or((leader, ShardId(0)));
+        let link = remembered.filter(|(node, _)| *node == leader).unwrap_or((leader, replicas.shard));
         self.follow_over(slot, link);
     }
 
-    fn follow_over(&mut self, slot: Slot, link: LinkId) {
+    pub(super) fn link_of(&self, slot: Slot) -> Option<LinkId> {
+        Some(self.following.followed.get(&slot)?.link)
+    }
+
+    pub(super) fn follow_over(&mut self, slot: Slot, link: LinkId) {
         let followed = Followed {
             link,
             handle: None,
@@ -330,6 +335,18 @@ impl Replication {
     pub(super) fn on_dial_failed(&mut self, id: LinkId) {
         self.counters.dials_failed += 1;
         self.dial_later(id);
+        if id.1 != ShardId(0)
+            && let Some(link) = self.following.links.get(&id).filter(|link| link.conn().is_none())
+        {
+            let later = link.later.iter().map(|&(_, slot)| slot);
+            for slot in link.wanting.iter().copied().chain(later).collect::<Vec<_>>() {
+                // The tries go on, so that a redirection back to this link is followed ever more slowly.
+                let tries = self.following.followed.get(&slot).map_or(0, |followed| followed.tries);
+                self.unfollow(slot);
+                self.follow_over(slot, (id.0, ShardId(0)));
+                self.following.followed.entry(slot).and_modify(|followed| followed.tries = tries);
+            }
+        }
     }
 
     fn dial_later(&mut self, id: LinkId) {

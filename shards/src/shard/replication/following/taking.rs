@@ -229,7 +229,12 @@ impl Replication {
     fn on_refused(&mut self, replicas: &mut Replicas, slot: Slot, reason: Refusal) {
         match reason {
             Refusal::Moved { shard } => {
-                let Some(followed) = self.following.followed.get(&slot).copied() else { return };
+                let Some(followed) = self.following.followed.get_mut(&slot) else { return };
+                // The leader has changed shards, which is no failure.
+                if std::mem::take(&mut followed.is_accepted) {
+                    followed.tries = 0;
+                }
+                let followed = *followed;
                 if followed.link.1 == shard {
                     return self.resubscribe(slot, false);
                 }

@@ -161,6 +161,10 @@ impl Replication {
         }
     }
 
+    pub(super) fn is_in_repair(&self, slot: Slot) -> bool {
+        self.repairs.all.contains_key(&slot) || self.repairs.job.as_ref().is_some_and(|job| job.slot == slot)
+    }
+
     pub fn forget_repair(&mut self, slot: Slot) {
         self.repairs.all.remove(&slot);
         self.repairs.queue.remove(&slot);

@@ -6,6 +6,8 @@
 //!
 //! Each replay waits for at most one operation or timer at a time, so one `Token` identifies both.
 
+mod moves;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
@@ -17,11 +19,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 use highwater_shards::front::{Cx, Front};
-use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, ShardId};
+use highwater_shards::ids::{LeaderEpoch, Map, NodeId, Offset, PartitionId, ShardId};
 use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError, ReadError, ReadOut, Token};
 use highwater_shards::time::Instant;
 use tokio::sync::mpsc;
 
+use self::moves::Moves;
 use super::Resident;
 use super::calls::{CALLS_MAX, Queued, Residents};
 use super::core::{Action, AppendId, Core, Partition, ReadId, Reads};
@@ -56,6 +59,8 @@ const FOLLOWED: u64 = 1 << 63;
 const NEXT_TURN: Token = Token(FOLLOWED);
 /// Id of the request that changes retention, and of the timer that checks its effect.
 const RETENTION: Token = Token(FOLLOWED + 1);
+/// Id of the timer that lets a partition's move between two shards go on.
+const MOVE: Token = Token(FOLLOWED + 2);
 
 /// Creates one queue of calls per shard. Returns the queues' senders, and a factory that creates each shard's `Host`.
 pub(in crate::api) fn prepare<R: Resident>(
@@ -72,9 +77,12 @@ pub(in crate::api) fn prepare<R: Resident>(
     });
     let residents = Residents::<R> { queues: queues.collect(), _saves: Arc::clone(&saves) };
     let defaults = config.topic_defaults();
+    let moves = Moves::default();
     let host = move |shard: ShardId| {
         let calls = receivers[usize::from(shard.0)].pop().expect("each shard is made once");
-        Host::new(make(shard), node, calls, Arc::clone(&saves), defaults.clone())
+        let mut host = Host::new(make(shard), node, calls, Arc::clone(&saves), defaults.clone());
+        host.moves = moves.of_shard(shard);
+        host
     };
     Ok((residents, host))
 }
@@ -104,6 +112,8 @@ struct Followed {
     /// latest snapshot.
     next: Offset,
     saved: Offset,
+    /// The end of the application's last committed append to the partition, or an offset within it.
+    appended: Offset,
     /// Tells whether a snapshot is still being written to disk. The I/O thread owns the snapshot until the write ends,
     /// so this weak reference is live only until then.
     saving: Weak<Saved>,
@@ -192,6 +202,8 @@ pub(super) struct Tenant<R> {
     saves: Arc<Saves>,
     /// The id of the application's latest append or read.
     last_op: u64,
+    /// The partitions of its unanswered appends.
+    appends: Map<AppendId, PartitionId>,
     reads: Reads,
     actions: Vec<Action>,
 }
@@ -199,20 +211,23 @@ pub(super) struct Tenant<R> {
 impl<R: Resident> Tenant<R> {
     /// Runs an application callback, then performs the actions that it requested.
     fn call(&mut self, cx: &mut Cx<'_, Host<R>>, call: impl FnOnce(&mut R, &mut Core<'_>)) {
-        let Self { state, node, last_op, reads, actions, .. } = self;
+        let Self { state, node, last_op, appends, reads, actions, .. } = self;
         call(
             state,
             &mut Core { now: cx.now, node: *node, shard: cx.shard, view: cx.view, last_op, reads, actions },
         );
+        let (view, own) = (cx.view, cx.shard);
+        let shard_of = |partition| view.local_shard(partition).unwrap_or(own);
         for action in actions.drain(..) {
             match action {
-                Action::Append { id, shard, partition, records } => {
+                Action::Append { id, partition, records } => {
+                    appends.insert(id, partition);
                     let op = Op::Append { acks: Acks::All, deadline: cx.now + APPEND_MAX, records };
-                    cx.submit(shard, partition, Token(id.0), op);
+                    cx.submit(shard_of(partition), partition, Token(id.0), op);
                 }
                 Action::Read { id } => {
                     let (partition, from) = &reads[&id];
-                    cx.submit(partition.shard, partition.id, Token(id.0), read_op(None, *from, 0));
+                    cx.submit(shard_of(partition.id), partition.id, Token(id.0), read_op(None, *from, 0));
                 }
                 Action::SetTimer { id, at } => cx.set_timer(Token(id.into()), at),
                 Action::CancelTimer { id } => cx.cancel_timer(Token(id.into())),
@@ -342,6 +357,7 @@ pub(in crate::api) struct Host<R: Resident> {
     followed: BTreeMap<Token, Followed>,
     tokens: BTreeMap<PartitionId, Token>,
     last_token: Token,
+    moves: Moves,
     /// The start time of the current loop iteration, and the number of responses handled in it.
     turn: (Instant, usize),
     answers: VecDeque<(Token, Answer)>,
@@ -355,8 +371,9 @@ impl<R: Resident> Host<R> {
         saves: Arc<Saves>,
         defaults: TopicDefaults,
     ) -> Self {
+        let (appends, reads, actions) = Default::default();
         Self {
-            tenant: Tenant { state, node, saves, last_op: 0, reads: Reads::new(), actions: Vec::new() },
+            tenant: Tenant { state, node, saves, last_op: 0, appends, reads, actions },
             calls,
             held: BTreeMap::new(),
             held_count: 0,
@@ -364,7 +381,8 @@ impl<R: Resident> Host<R> {
             retention: Retention::new(defaults),
             followed: BTreeMap::new(),
             tokens: BTreeMap::new(),
-            last_token: RETENTION,
+            last_token: MOVE,
+            moves: Moves::default(),
             turn: (Instant::ZERO, 0),
             answers: VecDeque::new(),
         }
@@ -372,13 +390,13 @@ impl<R: Resident> Host<R> {
 
     /// Handles a metadata change: starts or stops log replay for partitions whose leadership changed.
     fn on_new_view(&mut self, cx: &mut Cx<'_, Self>) {
-        let (view, shard, node) = (cx.view, cx.shard, self.tenant.node);
+        let (view, node) = (cx.view, self.tenant.node);
         let is_first = self.seen.replace(Arc::clone(view)).is_none();
         let mut led = BTreeMap::new();
         for topic in view.topics().filter(|topic| self.tenant.state.follows(&topic.name)) {
             let own = (0..).zip(&topic.partitions).filter(|(_, state)| state.leader == Some(node));
             let own = own.filter_map(|(index, _)| Partition::led_by(node, view, &topic.name, index).ok());
-            led.extend(own.filter(|(partition, _)| partition.shard == shard));
+            led.extend(own.filter(|(partition, _)| self.moves.is_here(view, partition.id)));
         }
         let is_over = |followed: &Followed| led.get(&followed.partition) != Some(&followed.epoch);
         let over: Vec<Token> =
@@ -388,7 +406,7 @@ impl<R: Resident> Host<R> {
             self.tenant.saves.send(Job::Sweep(Arc::clone(view)));
         }
         for (partition, epoch) in led {
-            if !self.tokens.contains_key(&partition.id) {
+            if !self.tokens.contains_key(&partition.id) && self.moves.may_begin(partition.id) {
                 self.follow(cx, partition, epoch);
             }
         }
@@ -417,6 +435,7 @@ impl<R: Resident> Host<R> {
             stage,
             next: Offset::ZERO,
             saved: Offset::ZERO,
+            appended: Offset::ZERO,
             saving: Weak::new(),
             is_resumed: false,
             backoff: Duration::ZERO,
@@ -444,7 +463,15 @@ impl<R: Resident> Host<R> {
             return self.followed[token].has_caught_up();
         }
         match Partition::led_by(self.tenant.node, view, partition.topic(), partition.index()) {
-            Ok((led, _)) if led == *partition => Ok(true),
+            Ok((led, _)) if led == *partition => {
+                let is_here = self.moves.is_here(view, partition.id);
+                if is_here && self.tenant.state.follows(partition.topic()) {
+                    let why =
+                        format!("{partition} has just changed its leader epoch and its core: try again");
+                    return Err(Error::new(ErrorKind::NotAvailable, why));
+                }
+                Ok(is_here)
+            }
             _ if view.revision < queued.revision => Ok(false),
             Ok(_) => Err(Error::deleted(partition.topic())),
             Err(error) => Err(error),
@@ -483,6 +510,7 @@ impl<R: Resident> Host<R> {
             self.turn.1 += 1;
             self.dispatch(cx, token, answer);
         }
+        self.go_on_moving(cx);
         if !self.answers.is_empty() {
             cx.set_timer(NEXT_TURN, cx.now + Duration::from_nanos(1));
         }
@@ -491,6 +519,12 @@ impl<R: Resident> Host<R> {
     fn dispatch(&mut self, cx: &mut Cx<'_, Self>, token: Token, answer: Answer) {
         if let Answer::Appended(appended) = answer {
             let offset = appended.map(|at| at.base_offset.0).map_err(Error::from);
+            let partition = self.tenant.appends.remove(&AppendId(token.0));
+            let followed =
+                partition.and_then(|partition| self.followed.get_mut(self.tokens.get(&partition)?));
+            if let (Some(followed), Ok(base)) = (followed, &offset) {
+                followed.appended = Offset(base + 1);
+            }
             self.tenant.call(cx, |state, core| state.appended(core, AppendId(token.0), offset));
         } else if let Some((partition, from)) = self.tenant.reads.remove(&ReadId(token.0)) {
             let Answer::Read(read) = answer else { unreachable!("a read without a watch has one response") };
@@ -543,6 +577,15 @@ impl<R: Resident> Front for Host<R> {
             };
             self.on_call(cx, queued);
         }
+        self.go_on_moving(cx);
+    }
+
+    fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId) {
+        self.moves.on_moved(partition, from, to);
+    }
+
+    fn is_handing_over(&self) -> bool {
+        self.moves.is_under_way()
     }
 
     fn on_answer(&mut self, cx: &mut Cx<'_, Self>, (): &mut (), token: Token, answer: Answer) {
@@ -560,8 +603,10 @@ impl<R: Resident> Front for Host<R> {
             Ok(id) => self.tenant.call(cx, |state, core| state.timer(core, id)),
             Err(_) if token == NEXT_TURN => self.take_answers(cx),
             Err(_) if token == RETENTION => self.review_retention(cx),
+            Err(_) if token == MOVE => {}
             Err(_) => self.dispatch(cx, token, Answer::Readable),
         }
+        self.go_on_moving(cx);
     }
 
     fn on_closed(&mut self, cx: &mut Cx<'_, Self>, (): &mut ()) {

@@ -1,0 +1,85 @@
+//! Lends the memory and journal space of a node's quiet shards to those that write much.
+//!
+//! A quiet shard keeps half of its share of the cache, and uses little of its other limits. The busy shards divide what
+//! the quiet ones leave. All they have to agree on is how many are busy.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use super::{Storage, StorageConfig};
+use crate::budgets::Budgets;
+use crate::time::Instant;
+
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// A shard is busy if it appends this much between two looks.
+const BUSY_BYTES: u64 = 256 * 1024;
+
+#[derive(Debug)]
+pub(super) struct Loan {
+    budgets: Budgets,
+    /// The limits of a shard when all are busy.
+    share: StorageConfig,
+    is_busy: bool,
+    appended: u64,
+    /// The time of the next look. A shard that appends nothing and has nothing to give back needs none.
+    pub due: Option<Instant>,
+}
+
+impl Loan {
+    #[inline]
+    pub fn on_appended(&mut self, now: Instant, bytes: u64) {
+        self.appended += bytes;
+        self.due.get_or_insert(now + LOOK_EVERY);
+    }
+
+    /// Returns what this shard may use of a limit now.
+    fn limit(&self, of: fn(&StorageConfig) -> u64) -> u64 {
+        let Budgets { busy, shards, whole, .. } = &self.budgets;
+        let lent = if self.is_busy {
+            of(&self.share).saturating_mul(*shards) / busy.load(Relaxed).max(1)
+        } else {
+            0
+        };
+        of(&self.share).midpoint(lent).min(of(whole))
+    }
+}
+
+impl Storage {
+    /// Makes this storage one of several that share the `budgets`. Call this before the first disk operation.
+    pub(crate) fn share(&mut self, budgets: &Budgets) {
+        self.compactions.share(budgets.compaction.clone());
+        let (budgets, share) = (budgets.clone(), self.config.clone());
+        self.loan =
+            Some(Box::new(Loan { budgets, share, is_busy: false, appended: 0, due: Some(Instant::ZERO) }));
+    }
+
+    pub(super) fn loan_due(&self) -> Option<Instant> {
+        self.loan.as_ref()?.due.filter(|_| self.is_running())
+    }
+
+    pub(super) fn step_loan(&mut self) {
+        let (now, unmoved) = (self.now, self.unmoved_bytes);
+        let Some(loan) = self.loan.as_mut().filter(|loan| loan.due.is_some_and(|due| due <= now)) else {
+            return;
+        };
+        let is_busy = std::mem::take(&mut loan.appended) >= BUSY_BYTES;
+        match (std::mem::replace(&mut loan.is_busy, is_busy), is_busy) {
+            (false, true) => _ = loan.budgets.busy.fetch_add(1, Relaxed),
+            (true, false) => _ = loan.budgets.busy.fetch_sub(1, Relaxed),
+            _ => {}
+        }
+        let live = self.journal.as_ref().map_or(0, |journal| journal.live_bytes());
+        let limit = |of: fn(&StorageConfig) -> u64| loan.limit(of).max(of(&loan.share));
+        let (unmoved_max, journal_max) = (limit(|c| c.unmoved_bytes_max), limit(|c| c.journal_bytes_max));
+        let config = &mut self.config;
+        config.tail_bytes_max = loan.limit(|c| c.tail_bytes_max);
+        config.unmoved_bytes_soft = limit(|c| c.unmoved_bytes_soft);
+        config.checkpoint_bytes = limit(|c| c.checkpoint_bytes);
+        // The limits that refuse appends come down only behind what is in use.
+        config.unmoved_bytes_max = unmoved_max.max(config.unmoved_bytes_max.min(unmoved.saturating_mul(2)));
+        config.journal_bytes_max = journal_max.max(config.journal_bytes_max.min(live.saturating_mul(4)));
+        let owes = config.unmoved_bytes_max > unmoved_max || config.journal_bytes_max > journal_max;
+        loan.due = (is_busy || owes).then(|| now + LOOK_EVERY);
+        self.evict();
+    }
+}

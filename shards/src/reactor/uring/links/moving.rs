@@ -1,0 +1,62 @@
+//! Takes a client's socket out of one shard's table and puts it into another's, with its TLS state.
+
+use std::os::fd::OwnedFd;
+
+use super::super::conn::{Conn, Recv, Whose};
+use super::super::tls::Layer;
+use super::Links;
+use crate::frame::FrameAssembler;
+use crate::ids::ConnId;
+use crate::reactor::places::Place;
+use crate::time::Instant;
+
+/// A client's socket between two shards. Dropping it closes the connection.
+pub(in super::super) struct Socket {
+    socket: OwnedFd,
+    listener: u8,
+    /// May hold the beginning of the next request.
+    frames: FrameAssembler,
+    tls: Option<Box<Layer>>,
+    place: Option<Place>,
+}
+
+impl Links {
+    /// Whether the kernel is done with the connection, and no event of it waits here. `None` if it is closing.
+    pub fn is_quiet(&mut self, id: ConnId) -> Option<bool> {
+        let has_events = self.events.iter().any(|event| event.is_of_client(id));
+        let (_, conn) = self.find(id).filter(|(_, conn)| conn.closing.is_none())?;
+        let is_sent = conn.send.is_done() && conn.tls.as_ref().is_none_or(|tls| tls.plain.is_empty());
+        Some(is_sent && matches!(conn.recv, Recv::None) && !conn.dirty && !has_events)
+    }
+
+    /// Forgets a quiet connection without closing it.
+    pub fn take(&mut self, id: ConnId) -> Socket {
+        let (slot, _) = self.find(id).expect("the caller found it");
+        let conn = self.slots[slot as usize].conn.take().expect("it was just found");
+        let Conn { socket, frames, tls, _place: place, mut reserved, .. } = *conn;
+        self.intake.release(&mut reserved);
+        self.handshakes.deadlines.cancel(slot);
+        self.idle.cancel(slot);
+        self.free.push(slot);
+        Socket { socket, listener: id.listener(), frames, tls, place }
+    }
+
+    /// Returns the number of clients, and whether that is all the shard may have.
+    pub fn clients(&self) -> (usize, bool) {
+        let clients = self.open() - self.peers();
+        (clients, clients >= self.config.connections_max as usize)
+    }
+
+    pub fn resume(&mut self, now: Instant, moved: Socket) -> ConnId {
+        let Socket { socket, listener, frames, tls, place } = moved;
+        let (slot, id) = self.put(now, socket, Whose::Client, listener, frames, place);
+        self.idle.set(slot, now + self.config.connection_idle);
+        if let Some(tls) = tls {
+            // Its certificate may expire, and the listener's CAs may have changed on the way.
+            tls.expiry_ms.into_iter().for_each(|_| self.handshakes.deadlines.set(slot, now));
+            self.handshakes.queue.push_back(id);
+            self.slots[slot as usize].conn.as_mut().expect("it was just put there").tls = Some(tls);
+        }
+        id
+    }
+}

@@ -1,0 +1,143 @@
+//! Sends a client to the shard that owns most of what it asks for, so that its requests need not change cores.
+//!
+//! The shard takes no more of the client's requests, and waits until all are answered. The driver then moves the socket
+//! together with the session. The client notices nothing but that pause.
+
+use super::clients::Client;
+use super::{Output, Shard, Stop};
+use crate::front::{CloseReason, Cx, Front};
+use crate::handoff::Traveller;
+use crate::ids::{ConnId, ShardId};
+
+/// The lead that another shard needs for a client's first move. It doubles with each move, so that clients come to rest.
+const LEAD_MIN: u32 = 32;
+const DOUBLINGS_MAX: u32 = 12;
+/// An operation elsewhere takes this much from a shard's lead. So a shard gains only with over three quarters of them.
+const LOSS: u32 = 3;
+
+/// Where a client's operations go.
+#[derive(Debug, Default)]
+pub(super) struct Pull {
+    favourite: ShardId,
+    lead: u32,
+    moves: u32,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Stage {
+    #[default]
+    Staying,
+    /// The client's requests are ending. The field says that it goes back to where it came from.
+    Draining(bool),
+    Offered(bool),
+}
+
+impl Pull {
+    #[inline]
+    pub fn is_leaving(&self) -> bool {
+        self.stage != Stage::Staying
+    }
+
+    /// Counts an operation, and returns whether its shard has won the client.
+    fn count(&mut self, shard: ShardId) -> bool {
+        let needed = LEAD_MIN << self.moves.min(DOUBLINGS_MAX);
+        match self.lead.checked_sub(LOSS) {
+            _ if shard == self.favourite => self.lead = needed.min(self.lead + 1),
+            Some(lead) => self.lead = lead,
+            None => (self.favourite, self.lead) = (shard, 1),
+        }
+        self.lead == needed
+    }
+}
+
+impl<F: Front> Shard<F> {
+    /// Counts an operation of a client for the shard that runs it.
+    #[inline]
+    pub(super) fn weigh(&mut self, conn: ConnId, shard: ShardId) {
+        let Some(client) = self.clients.by_id.get_mut(&conn).filter(|client| !client.pull.is_leaving())
+        else {
+            return;
+        };
+        if client.pull.count(shard)
+            && shard != self.config.shard
+            && client.session.as_ref().is_some_and(|session| self.front.may_move(conn, session))
+        {
+            client.pull.stage = Stage::Draining(false);
+        }
+    }
+
+    /// Tells the driver of a leaving client once it has all its answers.
+    pub(super) fn offer(&mut self, conn: ConnId) {
+        let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
+        let is_idle = client.session.as_ref().is_some_and(|session| self.front.in_flight(session) == 0);
+        if let (Stage::Draining(is_return), 0, true) = (client.pull.stage, client.unsent_bytes, is_idle) {
+            client.pull.stage = Stage::Offered(is_return);
+            self.clients.movers.push(conn);
+        }
+    }
+
+    pub(super) fn pack(&mut self, conn: ConnId) -> Option<(ShardId, Traveller)> {
+        let (client, view) = (self.clients.by_id.get_mut(&conn)?, self.view.as_ref()?);
+        let Stage::Offered(is_return) = std::mem::take(&mut client.pull.stage) else { return None };
+        let is_fit =
+            |session: &F::Session| self.front.may_move(conn, session) && self.front.in_flight(session) == 0;
+        let is_open = self.stop == Stop::No && !client.closing && client.unsent_bytes == 0;
+        let Some(session) = client.session.take_if(|session| is_open && is_fit(session)) else {
+            client.pull.lead = 0;
+            self.go_on(conn);
+            return None;
+        };
+        let Client { peer, waiting: frames, pull, .. } = self.clients.by_id.remove(&conn)?;
+        let (shard, mut acts) = (self.config.shard, Vec::new());
+        let mut cx = Cx { now: self.replicas.now, shard, conn, view, acts: &mut acts };
+        let session = self.front.pack(&mut cx, session);
+        self.run_acts(conn, acts);
+        let from = (!is_return).then_some(shard);
+        Some((pull.favourite, Traveller { peer, session, frames, moves: pull.moves + 1, from }))
+    }
+
+    pub(super) fn unpack(&mut self, conn: ConnId, traveller: Traveller, is_crowded: bool) {
+        let Traveller { peer, session, frames, moves, from } = traveller;
+        let Some(view) = self.view.as_ref().filter(|_| self.stop == Stop::No) else {
+            self.clients.by_id.insert(conn, Client::new(peer, true));
+            return self.outputs.push_back(Output::Close {
+                conn,
+                flush: false,
+                reason: CloseReason::Stopping,
+            });
+        };
+        let (mut client, mut acts) = (Client::new(peer, false), Vec::new());
+        let mut cx = Cx { now: self.replicas.now, shard: self.config.shard, conn, view, acts: &mut acts };
+        (client.session, client.waiting) = (Some(self.front.unpack(&mut cx, session)), frames);
+        client.pull.moves = moves;
+        match from {
+            Some(from) if is_crowded => {
+                (client.pull.favourite, client.pull.stage) = (from, Stage::Draining(true))
+            }
+            Some(_) => self.replicas.stats.connections_moved += 1,
+            None => {}
+        }
+        self.clients.by_id.insert(conn, client);
+        self.run_acts(conn, acts);
+        self.go_on(conn);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wins(pattern: &[u16]) -> bool {
+        let mut pull = Pull::default();
+        pattern.iter().cycle().take(10_000).any(|&shard| pull.count(ShardId(shard)))
+    }
+
+    #[test]
+    fn a_shard_wins_a_client_only_with_most_of_its_operations() {
+        assert!(wins(&[1]));
+        assert!(wins(&[1, 1, 1, 1, 1, 1, 1, 1, 1, 2]));
+        assert!(!wins(&[1, 2]));
+        assert!(!wins(&[1, 1, 1, 2]));
+    }
+}

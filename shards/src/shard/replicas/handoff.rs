@@ -1,0 +1,47 @@
+//! Takes a replica out of the shard's table while it runs, and puts one in.
+
+use super::{Replicas, Timer};
+use crate::handoff::Position;
+use crate::log::Slot;
+use crate::log::storage::Detached;
+use crate::partition::Partition;
+use crate::partition::waiters::Waiter;
+
+impl Replicas {
+    /// Whether no request has begun at the replica and may still change its log or need it. Appends that only wait for
+    /// followers move with it.
+    pub fn is_drained(&self, slot: Slot) -> bool {
+        let id = self.partitions[slot].id;
+        !(self.queue.has(id) || self.unverified.has(id) || self.reads.has_clients_of(slot))
+            && self.deferred.iter().all(|deferred| deferred.id != id)
+            && self.deletions.iter().all(|deletion| deletion.slot != slot)
+    }
+
+    /// Returns the frozen replica, its log and the appends that wait. Readers that wait are told to read again.
+    pub fn detach(&mut self, slot: Slot) -> (Box<Partition>, Detached, Vec<Waiter>) {
+        self.wake_watchers(slot);
+        self.tracer.abandon(slot);
+        self.timers.cancel(Timer::Waiters(slot));
+        self.timers.cancel(Timer::Producers(slot));
+        let mut partition = self.partitions.take(slot).expect("a frozen replica is kept");
+        let waiters = std::mem::take(&mut partition.waiters).take_produces().collect();
+        (partition, self.storage.detach(), waiters)
+    }
+
+    pub fn attach(
+        &mut self,
+        mut partition: Box<Partition>,
+        (log, since): (Detached, Position),
+        waiters: Vec<Waiter>,
+    ) -> Slot {
+        let slot = self.storage.attach(log, since);
+        partition.counted_bytes = 0;
+        for at in waiters.into_iter().filter_map(|waiter| partition.waiters.wait(waiter)) {
+            self.timers.set(Timer::Waiters(slot), at);
+        }
+        self.partitions.put(slot, partition);
+        self.expire_producers(slot);
+        self.count_producers(slot);
+        slot
+    }
+}

@@ -1,0 +1,63 @@
+//! Ends a replica's streams at the shard that it leaves, and begins them again at the next.
+//!
+//! The replica keeps its leader epoch, its ISR and what it knows of its followers. To them, a handoff is a redirection.
+
+use super::Replication;
+use super::following::LinkId;
+use crate::ids::ShardId;
+use crate::log::Slot;
+use crate::mail::Assignment;
+use crate::shard::replicas::Replicas;
+use crate::stream::Refusal;
+
+/// What replication knows of a replica.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct Role {
+    leads: Option<Assignment>,
+    follows: Option<LinkId>,
+}
+
+impl Replication {
+    /// Returns why the replica cannot leave the shard now.
+    pub fn obstacle(&self, replicas: &Replicas, slot: Slot) -> Option<&'static str> {
+        if self.is_in_repair(slot) || replicas.partitions[slot].derived_end().is_some() {
+            Some("it is being repaired")
+        } else if self.candidacies.all.contains_key(&slot) {
+            Some("it is comparing its log with the other replicas")
+        } else {
+            self.has_stalled_disk().then_some("the disk stands still")
+        }
+    }
+
+    /// Keeps other nodes from changing the replica's log. A leader still serves the followers that it has.
+    pub fn freeze(&mut self, slot: Slot) -> Role {
+        self.frozen = Some(slot);
+        let follows = self.link_of(slot);
+        self.unfollow(slot);
+        Role { leads: self.candidacies.leads.get(&slot).cloned(), follows }
+    }
+
+    /// Lets a replica that was frozen here go on.
+    pub fn thaw(&mut self, slot: Slot, role: &Role) {
+        self.frozen = None;
+        role.follows.into_iter().for_each(|link| self.follow_over(slot, link));
+    }
+
+    pub fn detach(&mut self, slot: Slot, to: ShardId) {
+        self.frozen = None;
+        self.candidacies.leads.remove(&slot);
+        self.forget_repair(slot);
+        self.dismiss(slot, Refusal::Moved { shard: to });
+    }
+
+    pub fn attach(&mut self, replicas: &mut Replicas, slot: Slot, role: Role) {
+        self.candidacies.leads.extend(role.leads.map(|assignment| (slot, assignment)));
+        role.follows.into_iter().for_each(|link| self.follow_over(slot, link));
+        let partition = &mut replicas.partitions[slot];
+        if partition.is_leader() {
+            partition.set_resigning(false);
+            self.nodes.iter().for_each(|(&node, status)| partition.forget_before(node, status.epoch));
+            self.begin_to_lead(replicas, slot);
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! How a host's cores are related, and which of them `cores: auto` prefers for shards. This module is pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::cores::CoreId;
+
+/// What the kernel says about a host's cores. By default all are alike.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Topology {
+    /// For each hardware thread, the first thread of its physical core.
+    pub physical: BTreeMap<CoreId, CoreId>,
+    /// The NUMA node of each core.
+    pub numa: BTreeMap<CoreId, u16>,
+    /// The cores on which the kernel runs only threads that are pinned there (`isolcpus`).
+    pub isolated: BTreeSet<CoreId>,
+}
+
+impl Topology {
+    /// Returns the cores that are meant for shards: the isolated ones among `usable`, if there are any.
+    pub(super) fn for_shards(&self, usable: &[CoreId]) -> Vec<CoreId> {
+        let isolated: Vec<CoreId> =
+            usable.iter().copied().filter(|core| self.isolated.contains(core)).collect();
+        if isolated.is_empty() { usable.to_vec() } else { isolated }
+    }
+
+    /// Chooses cores for `count` shards. Isolated cores come first. Then a physical core of its own counts, and then the
+    /// control core's NUMA node. Shards with neighbouring numbers share a NUMA node.
+    pub(super) fn choose(&self, usable: &[CoreId], control: CoreId, count: usize) -> Vec<CoreId> {
+        let numa = |core: &CoreId| self.numa.get(core);
+        let physical = |core: CoreId| *self.physical.get(&core).unwrap_or(&core);
+        let mut threads = BTreeMap::from([(physical(control), 1)]);
+        let rank = |&core: &CoreId| {
+            let siblings: &mut u32 = threads.entry(physical(core)).or_default();
+            *siblings += 1;
+            (!self.isolated.contains(&core), *siblings, numa(&core) != numa(&control), numa(&core), core)
+        };
+        let mut ranked: Vec<_> = usable.iter().filter(|core| **core != control).map(rank).collect();
+        ranked.sort_unstable();
+        let mut chosen: Vec<CoreId> = ranked.into_iter().take(count).map(|(.., core)| core).collect();
+        chosen.sort_by_key(|core| (numa(core), *core));
+        chosen
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{CorePlan, Cores, Host};
+
+    /// Two sockets with four cores of two threads each. Neighbouring numbers are siblings.
+    fn host() -> Host {
+        let mut host = Host::of(16);
+        for core in 0..16 {
+            host.topology.physical.insert(CoreId(core), CoreId(core & !1));
+            host.topology.numa.insert(CoreId(core), core / 2 % 2);
+        }
+        host
+    }
+
+    fn plan(host: &Host, shard_count: Option<u32>) -> (u16, Vec<u16>) {
+        let plan = CorePlan::resolve(&Cores { shard_count, ..Cores::default() }, host).unwrap();
+        (plan.control.unwrap().0, plan.shards.iter().map(|core| core.unwrap().0).collect())
+    }
+
+    #[test]
+    fn shards_take_physical_cores_near_the_control_core_before_any_sibling() {
+        assert_eq!(plan(&host(), Some(3)), (0, vec![4, 8, 12]));
+        assert_eq!(plan(&host(), Some(7)), (0, vec![4, 8, 12, 2, 6, 10, 14]));
+        assert_eq!(plan(&host(), None).1.len(), 15);
+    }
+
+    #[test]
+    fn isolated_cores_get_the_shards_and_threads_are_always_pinned_there() {
+        let mut host = Host { hides_nodes: true, ..host() };
+        host.topology.isolated = [0, 1, 4, 5].map(CoreId).into();
+        assert_eq!(plan(&host, None), (2, vec![0, 1, 4, 5]));
+        host.allowed = host.topology.isolated.clone();
+        assert_eq!(plan(&host, None), (0, vec![1, 4, 5]));
+    }
+}

@@ -1,0 +1,127 @@
+//! The notes of this node's handoffs, and which of them the database has yet to get. This module is pure.
+//!
+//! A note stays as long as its partition is placed here, because the journals may hold entries of earlier stays. It
+//! stays longer if a shard's checkpoint does not reflect the handoff yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use highwater_shards::handoff::{Arrival, Position};
+use highwater_shards::ids::{PartitionId, ShardId};
+
+use super::Control;
+use crate::io::Arrivals;
+
+#[derive(Debug, Default)]
+pub(super) struct Notes {
+    all: BTreeMap<PartitionId, Arrival>,
+    /// The shards whose checkpoints do not reflect a partition's last handoff yet.
+    unstored: BTreeSet<(PartitionId, ShardId)>,
+    unwritten: BTreeSet<PartitionId>,
+    writing: BTreeSet<PartitionId>,
+    /// The shards of the replicas that were taken from this node. One that returns goes to the same shard, which alone
+    /// knows whether its folder is still being removed.
+    last: BTreeMap<PartitionId, ShardId>,
+}
+
+impl Control {
+    /// Sets the notes that the node's database has of handoffs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_arrivals(mut self, arrivals: impl IntoIterator<Item = (PartitionId, Arrival)>) -> Self {
+        for (partition, mut arrival) in arrivals {
+            let placed = self.image.local_shard(partition);
+            if arrival.shard.0 >= self.config.shards || placed.is_some_and(|shard| shard != arrival.shard) {
+                self.arrivals.unwritten.insert(partition);
+                continue;
+            }
+            // A shard that is gone writes no checkpoint.
+            arrival.from =
+                arrival.from.map(|from| if from.0 < self.config.shards { from } else { arrival.shard });
+            let shard = arrival.shard;
+            self.arrivals.insert(partition, arrival);
+            self.arrivals.unwritten.remove(&partition);
+            if placed.is_none() {
+                self.arrivals.on_displaced(partition, Some(shard));
+            }
+        }
+        self
+    }
+}
+
+impl Notes {
+    pub fn insert(&mut self, partition: PartitionId, arrival: Arrival) {
+        let shards = arrival.from.into_iter().flat_map(|from| [from, arrival.shard]);
+        self.unstored.extend(shards.map(|shard| (partition, shard)));
+        self.all.insert(partition, arrival);
+        self.unwritten.insert(partition);
+    }
+
+    pub fn is_settled(&self, partition: PartitionId) -> bool {
+        self.unstored.range((partition, ShardId(0))..).next().is_none_or(|(of, _)| *of != partition)
+    }
+
+    pub fn on_stored(
+        &mut self,
+        partition: PartitionId,
+        shard: ShardId,
+        since: Option<Position>,
+        is_placed: bool,
+    ) {
+        self.unstored.remove(&(partition, shard));
+        let is_settled = self.is_settled(partition);
+        let Some(arrival) = self.all.get_mut(&partition) else { return };
+        if arrival.shard == shard {
+            (arrival.state, arrival.since) = (None, since.unwrap_or(arrival.since));
+            self.unwritten.insert(partition);
+        }
+        if is_settled {
+            arrival.from = None;
+            self.unwritten.insert(partition);
+        }
+        if is_settled && !is_placed {
+            self.all.remove(&partition);
+        }
+    }
+
+    /// Notes that the node no longer has the replica. `shard` is `None` if the partition is gone for good.
+    pub fn on_displaced(&mut self, partition: PartitionId, shard: Option<ShardId>) {
+        match shard {
+            Some(shard) => self.last.insert(partition, shard),
+            None => self.last.remove(&partition),
+        };
+        let is_settled = self.is_settled(partition);
+        let Some(arrival) = self.all.get_mut(&partition) else { return };
+        // The files that it names are about to be removed.
+        arrival.state = None;
+        if is_settled {
+            self.all.remove(&partition);
+        }
+        self.unwritten.insert(partition);
+    }
+
+    pub fn on_arrived(&mut self, partition: PartitionId, shard: ShardId) {
+        self.last.entry(partition).and_modify(|last| *last = shard);
+    }
+
+    /// Returns the shard to which a replica must return.
+    pub fn last_shard(&self, partition: PartitionId) -> Option<ShardId> {
+        self.last.get(&partition).copied()
+    }
+
+    pub fn has_unwritten(&self) -> bool {
+        !self.unwritten.is_empty()
+    }
+
+    /// Returns what the next write stores. That includes what the last one failed to.
+    pub fn begin_write(&mut self) -> Arrivals {
+        self.writing.append(&mut self.unwritten);
+        self.writing.iter().map(|&partition| (partition, self.all.get(&partition).cloned())).collect()
+    }
+
+    pub fn end_write(&mut self, is_done: bool) {
+        let mut written = std::mem::take(&mut self.writing);
+        if !is_done {
+            self.unwritten.append(&mut written);
+        }
+    }
+}

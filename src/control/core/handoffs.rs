@@ -1,0 +1,304 @@
+//! Moves replicas between the shards of this node, one at a time; [`highwater_shards::handoff`] has the steps.
+//!
+//! This module runs on the control core and is pure. A handoff and a change of the partition's metadata never overlap:
+//! a change cancels a handoff that is not decided yet, and waits for one that is.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use highwater_shards::handoff::{Arrival, Handoff, Order, Position, Report};
+use highwater_shards::ids::{PartitionId, ShardId};
+use highwater_shards::mail::FromControl;
+use highwater_shards::time::Instant;
+
+use super::{Control, Phase, Timer};
+use crate::balancer::{Balancer, LOOK_EVERY};
+use crate::io::{LocalId, Output};
+use crate::reservations::Reservations;
+use highwater_metadata::image::Image;
+
+/// How long a move is tried, unless a reservation demands it.
+const TRIES_MAX: Duration = Duration::from_secs(20);
+/// The pause after a refusal, and after one that is tried for ever.
+const RETRY: Duration = Duration::from_millis(100);
+const RETRY_SLOWLY: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct Handoffs {
+    balancer: Balancer,
+    wishes: VecDeque<Wish>,
+    current: Option<Current>,
+    number: u64,
+}
+
+#[derive(Debug)]
+struct Wish {
+    partition: PartitionId,
+    to: ShardId,
+    asker: Option<LocalId>,
+    not_before: Instant,
+    until: Option<Instant>,
+    /// Why it has not come true so far.
+    why: &'static str,
+}
+
+#[derive(Debug)]
+struct Current {
+    handoff: Handoff,
+    wish: Wish,
+    step: Step,
+}
+
+#[derive(Debug)]
+enum Step {
+    Expecting,
+    Preparing(Position),
+    /// The note waits for its turn to be written.
+    Sealed(Arrival),
+    Deciding,
+    /// The replica is on its way, and the control core's own messages for it wait.
+    Leaving(Vec<Output>),
+    /// This many shards have yet to send their requests the new way.
+    Rerouting(u16),
+}
+
+impl Handoffs {
+    pub fn new(shards: u16) -> Self {
+        Self { balancer: Balancer::new(shards), wishes: VecDeque::new(), current: None, number: 0 }
+    }
+
+    /// Whether the shards must not hear of changes now, because it is open which of them has the partition.
+    pub fn holds_publications(&self) -> bool {
+        self.current.as_ref().is_some_and(|current| matches!(current.step, Step::Deciding | Step::Leaving(_)))
+    }
+}
+
+fn allows(reservations: &Reservations, image: &Image, partition: PartitionId, shard: ShardId) -> bool {
+    image
+        .topic_by_id(partition.topic)
+        .is_some_and(|topic| reservations.allows(&topic.name, partition.index, shard))
+}
+
+impl Control {
+    /// Keeps shards for chosen topics.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_reservations(self, reservations: Reservations) -> Self {
+        Self { reservations, ..self }
+    }
+
+    fn order(&mut self, shard: ShardId, handoff: Handoff, order: Order) {
+        self.outputs.push_back(Output::ToShard { shard, message: FromControl::Handoff(handoff, order) });
+    }
+
+    fn wish(
+        &mut self,
+        (partition, to): (PartitionId, ShardId),
+        asker: Option<LocalId>,
+        until: Option<Instant>,
+    ) {
+        let why = "other moves or changes came first";
+        self.handoffs.wishes.push_back(Wish { partition, to, asker, not_before: self.now, until, why });
+    }
+
+    pub(super) fn on_move(&mut self, id: LocalId, partition: PartitionId, to: ShardId) {
+        let last = self.config.shards - 1;
+        let why = if to.0 > last {
+            format!("node {} has the cores 0 to {last}", self.node())
+        } else if self.image.local_shard(partition).is_none() {
+            format!("node {} has no replica of it", self.node())
+        } else if !allows(&self.reservations, &self.image, partition, to) {
+            format!("`cores.reserved` of node {} does not let it run on core {to}", self.node())
+        } else if self.stop.is_some() {
+            "the node is stopping".to_owned()
+        } else {
+            return self.wish((partition, to), Some(id), Some(self.now + TRIES_MAX));
+        };
+        self.outputs.push_back(Output::Moved { id, result: Err(why) });
+    }
+
+    /// Moves the partitions that the reservations have displaced since the last start.
+    pub(super) fn heed_reservations(&mut self) {
+        if !self.reservations.is_empty() {
+            for wanted in self.load.misplaced(&self.image, &self.reservations) {
+                self.wish(wanted, None, None);
+            }
+        }
+    }
+
+    pub(super) fn balance_shards(&mut self) {
+        let (image, reservations) = (&self.image, &self.reservations);
+        let may = |id, from, to| image.local_shard(id) == Some(from) && allows(reservations, image, id, to);
+        let moves = self.handoffs.balancer.look(self.now, may);
+        if self.handoffs.current.is_none() && self.handoffs.wishes.iter().all(|wish| wish.until.is_none()) {
+            moves.into_iter().for_each(|wanted| self.wish(wanted, None, Some(self.now + TRIES_MAX)));
+        }
+    }
+
+    fn grant(&mut self, wish: &Wish, result: Result<(), &str>) {
+        if let Err(why) = result {
+            tracing::debug!("{} stays on its core: {why}", wish.partition);
+        }
+        self.outputs.extend(wish.asker.map(|id| Output::Moved { id, result: result.map_err(str::to_owned) }));
+    }
+
+    /// Begins the next handoff, if none is under way.
+    pub(super) fn begin_handoff(&mut self) {
+        let mut left = self.handoffs.wishes.len();
+        while left > 0 && self.handoffs.current.is_none() && self.phase == Phase::Serving {
+            left -= 1;
+            let wish = self.handoffs.wishes.pop_front().expect("they were counted");
+            let (partition, to) = (wish.partition, wish.to);
+            match self.image.local_shard(partition) {
+                None => self.grant(&wish, Err("the node no longer has a replica of it")),
+                Some(from) if from == to => self.grant(&wish, Ok(())),
+                Some(_) if wish.until.is_some_and(|until| until <= self.now) => {
+                    self.grant(&wish, Err(wish.why))
+                }
+                Some(from) if wish.not_before <= self.now && self.is_at_rest(partition) => {
+                    self.handoffs.number += 1;
+                    let handoff = Handoff::new(self.handoffs.number, partition, (from, to));
+                    self.order(to, handoff, Order::Expect);
+                    self.handoffs.current = Some(Current { handoff, wish, step: Step::Expecting });
+                }
+                Some(_) => {
+                    self.timers.set_at_latest(Timer::Wishes, wish.not_before.max(self.now + RETRY));
+                    self.handoffs.wishes.push_back(wish);
+                }
+            }
+        }
+    }
+
+    fn is_at_rest(&self, partition: PartitionId) -> bool {
+        self.arrivals.is_settled(partition) && !self.publications.concern(partition)
+    }
+
+    /// Gives up the current handoff if it is not decided and concerns a partition that `is_affected`.
+    pub(super) fn cancel_handoff(&mut self, why: &'static str, is_affected: impl Fn(PartitionId) -> bool) {
+        let is_open = |current: &mut Current| {
+            matches!(current.step, Step::Expecting | Step::Preparing(_) | Step::Sealed(_))
+                && is_affected(current.handoff.partition)
+        };
+        let Some(Current { handoff, wish, .. }) = self.handoffs.current.take_if(is_open) else { return };
+        self.order(handoff.from, handoff, Order::Cancel);
+        let not_before = self.now + if wish.until.is_some() { RETRY } else { RETRY_SLOWLY };
+        self.timers.set_at_latest(Timer::Wishes, not_before);
+        self.handoffs.wishes.push_back(Wish { not_before, why, ..wish });
+    }
+
+    pub(super) fn stop_handoffs(&mut self) {
+        self.cancel_handoff("", |_| true);
+        for wish in std::mem::take(&mut self.handoffs.wishes) {
+            self.grant(&wish, Err("the node is stopping"));
+        }
+    }
+
+    pub(super) fn on_report(&mut self, shard: ShardId, report: Report) {
+        let number = match report {
+            Report::Load(load) => {
+                self.handoffs.balancer.on_load(self.now, shard, load);
+                return self.timers.set_at_latest(Timer::Shards, self.now + LOOK_EVERY);
+            }
+            Report::Stored(partition, since) => {
+                self.arrivals.on_stored(partition, shard, since, self.image.local_shard(partition).is_some());
+                self.send_publications();
+                return self.begin_handoff();
+            }
+            Report::Expecting(number, _)
+            | Report::Sealed(number, _)
+            | Report::Refused(number, _)
+            | Report::Arrived(number)
+            | Report::Rerouted(number) => number,
+        };
+        let Some(current) = self.handoffs.current.as_mut().filter(|of| of.handoff.number == number) else {
+            return;
+        };
+        let handoff = current.handoff;
+        match (report, &mut current.step) {
+            (Report::Refused(_, why), _) => self.cancel_handoff(why, |_| true),
+            (Report::Expecting(_, since), Step::Expecting) => {
+                current.step = Step::Preparing(since);
+                self.order(handoff.from, handoff, Order::Prepare(since));
+            }
+            (Report::Sealed(_, state), Step::Preparing(since)) => {
+                let mut arrival = Arrival::new(handoff.to, *since);
+                (arrival.from, arrival.state) = (Some(handoff.from), Some(state));
+                current.step = Step::Sealed(arrival);
+                self.send_publications();
+            }
+            (Report::Arrived(_), Step::Leaving(held)) => {
+                self.outputs.extend(std::mem::take(held));
+                current.step = Step::Rerouting(self.config.shards);
+                self.on_arrived(handoff);
+            }
+            (Report::Rerouted(_), Step::Rerouting(left @ 2..)) => *left -= 1,
+            (Report::Rerouted(_), Step::Rerouting(_)) => {
+                let Current { wish, .. } = self.handoffs.current.take().expect("it was just seen");
+                self.grant(&wish, Ok(()));
+            }
+            (report, step) => unreachable!("{report:?} does not follow {step:?}"),
+        }
+        self.begin_handoff();
+    }
+
+    /// Returns the new placement of a sealed replica, and notes its arrival. Writing both decides the handoff.
+    pub(super) fn decide_handoff(&mut self) -> Option<(PartitionId, ShardId)> {
+        let current = self.handoffs.current.as_mut()?;
+        let (Step::Sealed(arrival), Handoff { partition, to, .. }) = (&current.step, current.handoff) else {
+            return None;
+        };
+        if self.publications.concern(partition) {
+            self.cancel_handoff("its replicas or settings keep changing", |_| true);
+            return None;
+        }
+        self.arrivals.insert(partition, arrival.clone());
+        current.step = Step::Deciding;
+        Some((partition, to))
+    }
+
+    pub(super) fn on_handoff_decided(&mut self) {
+        let current = self.handoffs.current.as_mut().expect("a decided handoff is not cancelled");
+        let handoff = current.handoff;
+        current.step = Step::Leaving(Vec::new());
+        self.order(handoff.from, handoff, Order::Leave);
+    }
+
+    fn on_arrived(&mut self, handoff: Handoff) {
+        let Handoff { partition, from, to, .. } = handoff;
+        if self.image.local_shard(partition).is_some() {
+            let old = self.image.clone();
+            self.image.put_local_shard(partition, to);
+            self.load.recount(partition, &old, &self.image);
+        }
+        self.arrivals.on_arrived(partition, to);
+        let view = self.publications.replace(partition, (from, to));
+        let topic = view.topic_by_id(partition.topic).map_or("", |topic| &topic.name);
+        tracing::debug!("{topic}/{} has moved from core {from} to core {to}", partition.index);
+        for shard in self.shard_ids() {
+            let message = FromControl::Placed(handoff, Arc::clone(&view));
+            self.outputs.push_back(Output::ToShard { shard, message });
+        }
+        self.handoffs.balancer.on_moved(self.now, partition);
+        self.send_publications();
+    }
+
+    /// Addresses a message about a partition to its present shard, or keeps it while that is changing.
+    pub(super) fn address(&mut self, mut output: Output) -> Option<Output> {
+        if let Output::ToShard {
+            shard,
+            message: FromControl::Op { partition, .. } | FromControl::IsrRefused { partition, .. },
+        } = &mut output
+            && self.handoffs.number > 0
+        {
+            if let Some(Current { handoff, step: Step::Leaving(held), .. }) = &mut self.handoffs.current
+                && handoff.partition == *partition
+            {
+                held.push(output);
+                return None;
+            }
+            *shard = self.image.local_shard(*partition).unwrap_or(*shard);
+        }
+        Some(output)
+    }
+}

@@ -1,0 +1,129 @@
+//! Tests partitions and connections that change cores, and cores that are kept for chosen topics.
+
+use std::io::{Read, Write};
+
+use kafka_protocol::messages::FetchRequest;
+
+use crate::cluster::highwater;
+use crate::node::{Home, http_get, wait_for};
+use crate::records::{Producer, batch, read_batches};
+use crate::shards::by_shard;
+use crate::tls::pki::{Ca, connect};
+use crate::tls::with_tls;
+use crate::wire::{Conn, FETCH_VERSION, NONE, fetch_request};
+
+fn run(home: &Home, line: &str) -> (bool, String) {
+    highwater(&Vec::from_iter(format!("{line} --admin {} --timeout 100", home.admin).split(' ')))
+}
+
+fn move_to(home: &Home, what: &str, core: usize) {
+    let (ok, said) = run(home, &format!("partition move {what} --core {core}"));
+    assert!(ok, "{said}");
+}
+
+fn replicas(home: &Home) -> Vec<usize> {
+    by_shard(home, "shard_partitions")
+}
+
+#[test]
+fn a_partition_moves_under_a_producer_and_a_waiting_fetch_and_stays_after_a_kill() {
+    let mut home = Home::new("handoffs").several_shards(1);
+    let mut node = home.start();
+    Conn::open(home.client).unwrap().create_topic("t", 1, &[]);
+    let (id, epoch) = Conn::open(home.client).unwrap().init_producer_id().unwrap();
+    let numbered =
+        |sequence: i32| batch(1, Producer { id, epoch, sequence }, &[(None, Some(&sequence.to_be_bytes()))]);
+    let mut sent = 0;
+    for (round, core) in [1, 0, 1, 2, 0, 2].into_iter().enumerate() {
+        let (mut producer, mut consumer) =
+            (Conn::open(home.client).unwrap(), Conn::open(home.client).unwrap());
+        consumer.send(FETCH_VERSION, &fetch_request("t", 0, sent.into(), 600_000, 1)).unwrap();
+        move_to(&home, "t", (core + 1) % 3);
+        let first = sent;
+        std::thread::scope(|scope| {
+            let moving = scope.spawn(|| move_to(&home, "t:0", core));
+            while sent == first || !moving.is_finished() {
+                (sent..sent + 5).for_each(|n| producer.send_produce("t", 0, -1, &numbered(n)).unwrap());
+                (sent..sent + 5)
+                    .for_each(|n| assert_eq!(producer.receive_produce().unwrap(), (NONE, n.into())));
+                sent += 5;
+            }
+        });
+        let answer = consumer.receive::<FetchRequest>(FETCH_VERSION).unwrap();
+        let records = answer.responses[0].partitions[0].records.clone().unwrap();
+        assert_eq!(read_batches(&records)[0].offset, i64::from(first));
+        if round % 2 == 1 {
+            node.kill();
+            node = home.start();
+        }
+        assert_eq!(replicas(&home)[core], 1);
+    }
+    assert!(http_get(home.admin, "/api/cores?only=near").unwrap().1.contains("busy_percent"));
+    move_to(&home, "t", 1);
+    assert!(http_get(home.admin, "/api/handoffs").unwrap().1.contains(r#""to":1"#));
+    node.kill();
+    home.change("cores.shard_count", "2");
+    let node = home.start();
+    let mut conn = Conn::open(home.client).unwrap();
+    assert_eq!(conn.produce("t", 0, &numbered(sent - 1)).unwrap(), (NONE, (sent - 1).into()), "a repeat");
+    let values = conn.read_all("t", 0, 0).into_iter().map(|record| record.value.unwrap());
+    assert!(values.eq((0..sent).map(|n| n.to_be_bytes().to_vec())));
+    move_to(&home, "t", 1);
+    move_to(&home, "t", 0);
+    assert!(node.stop().success());
+    let (ok, said) = highwater(&["log", "inspect", home.data.to_str().unwrap()]);
+    assert!(ok, "{said}");
+}
+
+/// Moves a partition twice, and waits each time until its only client needs no message between shards any more.
+fn assert_follows(home: &Home, mut conn: Conn<impl Read + Write>) {
+    conn.create_topic("t", 1, &[]);
+    let (record, mut offset) = (batch(1, Producer::NOBODY, &[(None, Some(b"a"))]), 0);
+    for core in [1, 2] {
+        move_to(home, "t", core);
+        wait_for("the client to be on the partition's core", || {
+            let before = by_shard(home, "mail_sent_total");
+            (0..50).for_each(|_| conn.send_produce("t", 0, -1, &record).unwrap());
+            (offset..offset + 50).for_each(|n| assert_eq!(conn.receive_produce().unwrap(), (NONE, n)));
+            offset += 50;
+            (by_shard(home, "mail_sent_total") == before).then_some(())
+        });
+    }
+    assert!(by_shard(home, "connections_moved_total")[2] > 0);
+}
+
+#[test]
+fn a_client_follows_its_partition_also_over_tls() {
+    let home = Home::new("follow").several_shards(1);
+    let _node = home.start();
+    assert_follows(&home, Conn::open(home.client).unwrap());
+    let ca = Ca::new("first");
+    let home = with_tls(Home::new("follow-tls"), &ca).several_shards(1);
+    let _node = home.start();
+    assert_follows(&home, connect(home.client, ca.client(None)));
+}
+
+#[test]
+fn rebalance_evens_out_the_cores_and_a_reserved_core_is_cleared_and_kept() {
+    let home = Home::new("reserved").several_shards(1);
+    let node = home.start();
+    let mut conn = Conn::open(home.client).unwrap();
+    conn.create_topic("bulk", 6, &[]);
+    move_to(&home, "bulk", 2);
+    let (_, said) = run(&home, "cluster rebalance");
+    assert!(said.contains("0 to 6 -> 2 to 2") && said.contains("moves 4 replicas to other cores"), "{said}");
+    assert!(run(&home, "cluster rebalance --execute").0);
+    assert_eq!(replicas(&home), [2, 2, 2]);
+    assert!(run(&home, "cluster rebalance").1.contains("the cluster is balanced"));
+    node.stop();
+
+    let home = home.set("cores.reserved", "[quotes=2]");
+    let _node = home.start();
+    wait_for("the reserved core to be empty", || (replicas(&home) == [3, 3, 0]).then_some(()));
+    Conn::open(home.client).unwrap().create_topic("quotes", 2, &[]);
+    assert_eq!(replicas(&home), [3, 3, 2]);
+    for (what, core) in [("bulk:0", 2), ("quotes:0", 0)] {
+        let (ok, said) = run(&home, &format!("partition move {what} --core {core}"));
+        assert!(!ok && said.contains("`cores.reserved`"), "{said}");
+    }
+}
