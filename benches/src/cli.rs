@@ -46,6 +46,8 @@ pub enum Command {
     Failover(FailoverArgs),
     /// Measure the latency of publishing to a Highwater node inside of this process, one record at a time
     Embedded(EmbeddedArgs),
+    /// Measure how a Highwater node on this host scales with 1, 2, 4 ... shards, and say what limits it
+    Scale(ScaleArgs),
     /// Open connections one after the other, each with one request
     Connect(ConnectArgs),
     /// Measure the latency that TLS adds, by alternating requests between a TLS and a plain connection
@@ -491,4 +493,34 @@ pub enum Peer {
     Sink,
     /// A tokio current_thread echo server for any number of connections
     Echo,
+    /// A Highwater node with shards on these cores, or unpinned. Its admin address goes to the file `admin` in `dir`
+    Node { dir: PathBuf, shards: u32, cores: Vec<u16> },
+}
+
+#[derive(Debug, Args)]
+pub struct ScaleArgs {
+    /// A folder on the disk to measure. Each node gets a data directory in it, which is removed afterwards
+    #[arg(long, default_value = ".")]
+    pub dir: PathBuf,
+    /// The numbers of shards [default: 1, 2, 4 ... up to half of the cores, which leaves the rest to the client]
+    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=1024))]
+    pub shards: Vec<u32>,
+    /// Flush each record before it is acknowledged
+    #[arg(long)]
+    pub fsync: bool,
+    /// Size of a record
+    #[arg(long, short = 's', default_value = "256B", value_parser = parse_size)]
+    pub record_size: usize,
+    /// Records in a request
+    #[arg(long, default_value_t = 4)]
+    pub batch: usize,
+    /// How long each number of shards is measured
+    #[arg(long, short = 'd', default_value = "5s", value_parser = parse_duration)]
+    pub duration: Duration,
+    /// The page with the plots
+    #[arg(long, short = 'o', default_value = "scale.html")]
+    pub out: PathBuf,
+    /// Print the results as JSON
+    #[arg(long)]
+    pub json: bool,
 }

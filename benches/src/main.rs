@@ -37,6 +37,9 @@
 //! # Kill broker 1 while it leads 1,000 partitions.
 //! highwater-bench failover --node 1 --kill PID
 //!
+//! # How a node scales with the cores of this host.
+//! highwater-bench scale --dir ./data
+//!
 //! # With TLS and a login.  The flags are those of `highwater`.
 //! highwater-bench produce --bootstrap n1.example:9092 --tls-ca ca.pem --user bench --password-file bench.password
 //!
@@ -82,6 +85,7 @@ mod load;
 mod metadata;
 mod report;
 mod run;
+mod scale;
 mod socket;
 mod tls_cost;
 mod units;
@@ -111,8 +115,11 @@ fn main() -> ExitCode {
 fn execute(Cli { command, access, tls_name }: Cli) -> Result<bool> {
     let (tls, has_login) = (access.tls_config()?, access.has_login());
     match &command {
-        Command::Floor(_) | Command::Embedded(_) => {
-            ensure!(tls.is_none() && !has_login, "`floor` and `embedded` use neither TLS nor a login");
+        Command::Floor(_) | Command::Embedded(_) | Command::Scale(_) => {
+            ensure!(
+                tls.is_none() && !has_login,
+                "`floor`, `embedded` and `scale` use neither TLS nor a login"
+            );
         }
         Command::Metadata(args) => {
             ensure!(args.etcd.is_empty() || !has_login, "--user is for brokers, not for --etcd");
@@ -140,6 +147,7 @@ fn execute(Cli { command, access, tls_name }: Cli) -> Result<bool> {
         Command::Embedded(args) => {
             floor::print(&[embedded::measure(&args)?], "record", args.json).map(|()| true)
         }
+        Command::Scale(args) => scale::measure(&args).map(|()| true),
         Command::Floor(floor) => measure_floor(floor).map(|()| true),
         Command::Compare(args) => compare(&args).map(|()| true),
         Command::Peer(peer) => serve_peer(&peer).map(|()| true),
@@ -204,5 +212,6 @@ fn serve_peer(peer: &Peer) -> Result<()> {
         Peer::PingPong { size, reply_size } => floor::tcp::serve(size, reply_size),
         Peer::Sink => floor::stream::serve(),
         Peer::Echo => floor::echo::serve(),
+        Peer::Node { ref dir, shards, ref cores } => scale::serve(dir, shards, cores),
     }
 }

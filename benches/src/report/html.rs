@@ -31,6 +31,11 @@ pub fn page(runs: &[&Summary]) -> String {
     for run in runs {
         detail_section(&mut body, run, runs.len() > 1);
     }
+    document(&title, &body, &charts)
+}
+
+/// Wraps the sections in `body` with the style, and with the script that shows the values of `charts`.
+pub fn document(title: &str, body: &str, charts: &[Chart]) -> String {
     let data = serde_json::Value::from(charts.iter().map(Chart::script_data).collect::<Vec<_>>());
     // Without this, a label that contains `</script>` would end the script element.
     let data = data.to_string().replace('<', "\\u003c");
@@ -39,7 +44,7 @@ pub fn page(runs: &[&Summary]) -> String {
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>{}</title>\n\
          <style>\n{STYLE}</style>\n</head>\n<body>\n<main>\n{body}</main>\n<div id=\"tip\"></div>\n\
          <script type=\"application/json\" id=\"data\">{data}</script>\n<script>\n{SCRIPT}</script>\n</body>\n</html>\n",
-        escape(&title)
+        escape(title)
     )
 }
 

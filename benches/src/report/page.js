@@ -12,6 +12,7 @@
   function bytes(n) { return n >= 1e9 ? (n / 1e9).toFixed(2) + " GB/s" : (n / 1e6).toFixed(1) + " MB/s"; }
   var write = { us: micros, count: count, bytes: bytes };
   function place(kind, x) {
+    if (kind === "shards") return Math.round(Math.pow(2, x)) + " shards";
     if (kind === "seconds") return "second " + Math.round(x * 10) / 10;
     var p = 100 - 100 / Math.pow(10, x);
     var digits = Math.max(0, Math.min(6, Math.ceil(x) - 1));

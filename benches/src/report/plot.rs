@@ -44,7 +44,7 @@ pub struct Chart {
     pub y_scale: Scale,
     /// How the page's script formats y values: `us`, `count` or `bytes`.
     pub y_unit: &'static str,
-    /// How the page's script formats x values: `quantile` or `seconds`.
+    /// How the page's script formats x values: `quantile`, `seconds`, or `shards` (their logarithm).
     pub x_unit: &'static str,
     pub series: Vec<Series>,
 }

@@ -1,0 +1,74 @@
+//! Shows the steps of `scale` as a table and as a page with plots.
+
+use super::Step;
+use crate::report::html::document;
+use crate::report::plot::{Chart, Scale, Series, Tick, escape, micros};
+use crate::units::grouped;
+
+/// A plot's title, the unit of its values, and its value of a step.
+type Plot = (&'static str, &'static str, fn(&Step) -> f64);
+
+const PLOTS: [Plot; 3] = [
+    ("Records per second", "count", |step| step.records_per_s),
+    ("p99 at that rate", "us", |step| step.p99_us),
+    ("Efficiency: the rate of a shard, in percent of the first step", "count", |step| {
+        step.efficiency * 100.0
+    }),
+];
+
+pub(super) fn text(steps: &[Step]) -> String {
+    let mut text =
+        "shards    records/s       p99  efficiency  for a record: CPU  calls  messages  limit\n".to_owned();
+    for step in steps {
+        text += &format!(
+            "{:>6}{} {:>11} {:>9} {:>9.0} % {:>15.2} µs {:>6.3} {:>9.4}  {}\n",
+            step.shards,
+            if step.is_pinned { ' ' } else { '*' },
+            grouped(step.records_per_s),
+            micros(step.p99_us),
+            step.efficiency * 100.0,
+            step.cpu_us_per_record,
+            step.system_calls_per_record,
+            step.messages_per_record,
+            step.limit
+        );
+    }
+    if steps.iter().any(|step| !step.is_pinned) {
+        text += "* unpinned, for lack of cores: only the cost of a record says anything\n";
+    }
+    text
+}
+
+pub(super) fn page(steps: &[Step]) -> String {
+    let x = |step: &Step| f64::from(step.shards).log2();
+    let first = steps.first().map_or(0.0, x);
+    let chart = |(at, (title, y_unit, y)): (usize, Plot)| Chart {
+        id: format!("plot-{at}"),
+        width: 960.0,
+        height: 260.0,
+        x_title: "shards".into(),
+        x_ticks: steps.iter().map(|step| Tick { at: x(step), label: step.shards.to_string() }).collect(),
+        x_range: (first, steps.last().map_or(0.0, x).max(first + 1.0)),
+        y_title: title.into(),
+        y_scale: Scale::Linear,
+        y_unit,
+        x_unit: "shards",
+        series: vec![Series {
+            name: title.into(),
+            class: "c0".into(),
+            points: steps.iter().map(|step| (x(step), y(step))).collect(),
+            is_dashed: false,
+            is_area: false,
+        }],
+    };
+    let charts: Vec<Chart> = PLOTS.into_iter().enumerate().map(chart).collect();
+    let title = "How this host scales";
+    let mut body = format!(
+        "<header><h1>{title}</h1></header><section class=\"scroll\"><pre>{}</pre></section>",
+        escape(&text(steps))
+    );
+    for chart in &charts {
+        body += &format!("<section><h2>{}</h2>{}</section>", chart.y_title, chart.svg());
+    }
+    document(title, &body, &charts)
+}
