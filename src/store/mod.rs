@@ -12,7 +12,7 @@
 //! |---|---|---|
 //! | data directory as a whole | 1 | 4281d30 |
 //! | `metadata.redb` | 2 | 4281d30 |
-//! | notes of handoffs in `metadata.redb`, which may be missing | 1 | HANDOFFCOMMIT |
+//! | notes of handoffs in `metadata.redb`, which may be missing | 1 | c56f91f |
 //! | `raft/log.redb` | 2 | 4281d30 |
 //! | write-ahead files (`*-ahead`), `raft/log.journal`, `gossip-keys` | 1 | 4281d30 |
 //! | `raft/log.mark`, which may be missing | 1 | 3b82dd9 |

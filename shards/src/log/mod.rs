@@ -16,7 +16,7 @@
 //! | checkpoint that names an adopted segment | 3 | 100c05a |
 //! | checkpoint of a shard with transactions | 4 | 756eed4 |
 //! | checkpoint that names damage | 5 | 202bc83 |
-//! | checkpoint that names a partition which has left the shard | 6 | HANDOFFCOMMIT |
+//! | checkpoint that names a partition which has left the shard | 6 | c56f91f |
 //! | segment | 1 | 4281d30 |
 //! | adopted segment and its layout | 1 | 100c05a |
 
