@@ -3,8 +3,6 @@
 //! A fuzz input is the concatenation of a journal's files, each [`FILE_BYTES`] long. The input's trailing zeros are
 //! omitted.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use highwater_shards::batch::{BatchBuilder, HEADER_BYTES, OUTSIDE_CRC_BYTES};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex, ShardId, TopicId};
