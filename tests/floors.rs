@@ -45,6 +45,7 @@ const PACKAGES: [Package; 2] = [
             ("batch", Pure(0)),
             ("error", Pure(0)),
             ("frame", Pure(0)),
+            ("handoff", Pure(0)),
             ("stream", Pure(0)),
             ("mail", Pure(0)),
             ("quorum", Pure(0)),

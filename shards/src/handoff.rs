@@ -18,9 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::ids::{PartitionId, ShardId};
-use crate::log::Lsn;
-use crate::shard::Parcel;
+use crate::ids::{Lsn, PartitionId, ShardId};
 
 /// A place in one shard's journal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -133,7 +131,7 @@ pub struct Load {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Mail {
-    Replica(Handoff, Arc<Parcel>),
+    Replica(Handoff, Arc<dyn Any + Send + Sync>),
     /// Follows the requests of this shard through the old owner and the new one, and returns.
     Barrier(Handoff, ShardId),
     Passed(Handoff),

@@ -194,6 +194,22 @@ pub struct Producer {
     pub epoch: ProducerEpoch,
 }
 
+/// Position of an entry in the journal: the sequence number of its chunk, then the entry's index in that chunk, counted
+/// from 0. [`Lsn::ZERO`] precedes every entry, since the first chunk has number 1.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[cfg_attr(not(internals), doc(hidden))]
+pub struct Lsn {
+    /// Sequence number of the chunk that holds the entry, counted from 1.
+    pub chunk: u64,
+    /// Index of the entry in its chunk, counted from 0.
+    pub entry: u32,
+}
+
+impl Lsn {
+    /// The position before every journal entry.
+    pub const ZERO: Self = Self { chunk: 0, entry: 0 };
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

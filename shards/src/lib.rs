@@ -13,8 +13,6 @@
 //! - Layer 3, I/O drivers: `reactor` (threads, mailboxes, io_uring), behind the feature `uring`
 
 pub mod batch;
-#[doc(hidden)]
-pub mod budgets;
 mod error;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod frame;

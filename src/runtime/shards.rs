@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use std::sync::Arc;
 
-use highwater_shards::budgets::Budgets;
 use highwater_shards::handoff::{Arrival, Homes};
 use highwater_shards::ids::{PartitionId, ShardId};
+use highwater_shards::log::storage::budgets::Budgets;
 use highwater_shards::log::storage::{Owned, StorageConfig};
 use highwater_shards::reactor::boot::{Listen, ShardExit, ShardSetup};
 use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};

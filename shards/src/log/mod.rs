@@ -46,20 +46,7 @@ use crate::ids::{LeaderEpoch, Offset, PartitionId};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(pub u32);
 
-/// Position of an entry in the journal: the sequence number of its chunk, then the entry's index in that chunk, counted
-/// from 0. [`Lsn::ZERO`] precedes every entry, since the first chunk has number 1.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Lsn {
-    /// Sequence number of the chunk that holds the entry, counted from 1.
-    pub chunk: u64,
-    /// Index of the entry in its chunk, counted from 0.
-    pub entry: u32,
-}
-
-impl Lsn {
-    /// The position before every journal entry.
-    pub const ZERO: Self = Self { chunk: 0, entry: 0 };
-}
+pub use crate::ids::Lsn;
 
 /// A journal entry that changes a log without adding a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

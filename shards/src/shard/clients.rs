@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::handoffs::relayed;
-use super::movers::Pull;
+use super::pull::Pull;
 use super::{CONTROL, ClientInput, Output, Shard, Stop, Timer};
 use crate::front::{Act, Certified, CloseReason, Cx, Front};
 use crate::ids::{ConnId, Map, PartitionId, ShardId};

@@ -62,9 +62,8 @@ enum Stage {
 }
 
 /// A replica between two shards.
-#[doc(hidden)]
 #[derive(Debug)]
-pub struct Parcel {
+struct Parcel {
     partition: Box<Partition>,
     log: (Detached, Position),
     waiters: Vec<Waiter>,
@@ -283,7 +282,8 @@ impl<F: Front> Shard<F> {
         let shard = self.config.shard;
         match mail {
             Mail::Replica(handoff, parcel) => {
-                self.arrive(handoff, Arc::into_inner(parcel).expect("mail is not copied"));
+                let parcel = parcel.downcast().ok().and_then(Arc::into_inner);
+                self.arrive(handoff, parcel.expect("a shard has packed it, and mail is not copied"));
             }
             Mail::Barrier(handoff, origin) if shard == handoff.from => {
                 self.mail(handoff.to, ShardMail::Handoff(Mail::Barrier(handoff, origin)));

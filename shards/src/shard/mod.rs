@@ -13,6 +13,7 @@ mod handoffs;
 mod io;
 mod look;
 mod movers;
+mod pull;
 mod replicas;
 mod replication;
 #[cfg(test)]
@@ -24,18 +25,17 @@ use std::time::Duration;
 
 pub use config::{ReplicationConfig, ShardMemory};
 #[doc(hidden)]
-pub use handoffs::Parcel;
 pub use io::{ClientInput, FatalReason, Input, Output, PeerInput};
 pub use look::ReplicaLook;
 #[doc(hidden)]
 pub use replicas::Fairness;
 
-use crate::budgets::Budgets;
 use crate::front::{Certified, ClientCertificate, Front};
 use crate::handoff::{Homes, Report, Traveller};
 use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId};
 use crate::log::Note;
 use crate::log::journal::{Cut, OnDamage, RecoveryReport};
+use crate::log::storage::budgets::Budgets;
 use crate::log::storage::{StorageConfig, StorageEvent, StorageReport};
 use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token};
 use crate::observation::Observation;

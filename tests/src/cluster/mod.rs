@@ -18,9 +18,9 @@ pub mod transactions;
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater_shards::budgets::Budgets;
 use highwater_shards::log::journal::OnDamage;
 use highwater_shards::log::storage::Owned;
+use highwater_shards::log::storage::budgets::Budgets;
 use highwater_shards::shard::{Fairness, Shard, ShardConfig};
 
 use crate::front::{SimFront, SimWire};

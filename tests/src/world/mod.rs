@@ -19,10 +19,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater_shards::budgets::Budgets;
 use highwater_shards::handoff::Homes;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId};
 use highwater_shards::log::disk::OpNo;
+use highwater_shards::log::storage::budgets::Budgets;
 use highwater_shards::mail::ShardMail;
 use highwater_shards::shard::{Machine, Shard};
 use highwater_shards::time::Instant;

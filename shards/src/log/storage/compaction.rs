@@ -19,9 +19,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::budgets::Pacer;
 use super::checkpoints::state_of;
 use super::{Noted, RepairEvent, Stop, Storage, StorageEvent, UnderWay};
-use crate::budgets::Pacer;
 use crate::ids::Offset;
 use crate::log::compaction::{Cleaning, Done, Due, Failure, Job, Outcome, Sealed, due};
 use crate::log::disk::{DiskError, DiskEvent, FileName, OpNo, SegmentName};

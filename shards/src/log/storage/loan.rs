@@ -6,8 +6,8 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use super::budgets::Budgets;
 use super::{Storage, StorageConfig};
-use crate::budgets::Budgets;
 use crate::time::Instant;
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);

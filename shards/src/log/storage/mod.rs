@@ -46,6 +46,7 @@
 
 mod adoption;
 mod api;
+pub mod budgets;
 mod checkpoints;
 mod compaction;
 mod damage;

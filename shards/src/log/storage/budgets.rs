@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use crate::log::storage::StorageConfig;
+use super::StorageConfig;
 use crate::time::Instant;
 
 /// Holds several shards to one rate. Each reserves the time that its work takes at that rate, behind all earlier
