@@ -90,6 +90,7 @@ impl Reservations {
         Ok(all)
     }
 
+    /// Whether no shard is reserved.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

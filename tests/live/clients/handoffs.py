@@ -22,7 +22,7 @@ from mayhem_faults import hand_off
 from rolling import DIRECT
 
 # Clients meet these without any handoff.
-USUAL = ("CONCURRENT_TRANSACTIONS", "UNSTABLE_OFFSET_COMMIT", "REBALANCE_IN_PROGRESS")
+USUAL = ("ConcurrentTransactions", "UnstableOffsetCommit", "MemberIdRequired", "RebalanceInProgress")
 
 
 def samples(fleet, name, label):
