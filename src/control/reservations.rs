@@ -82,7 +82,7 @@ impl Reservations {
             return Err(format!("`cores.reserved` has `{twice}` and another entry for the same; keep one"));
         }
         let all = Self(all);
-        if (0..shards).all(|shard| all.is_reserved(ShardId(shard))) {
+        if !all.is_empty() && (0..shards).all(|shard| all.is_reserved(ShardId(shard))) {
             return Err(format!(
                 "`cores.reserved` takes all {shards} shards; leave one for the other topics"
             ));
