@@ -62,6 +62,8 @@ pub struct DiskFaults {
     pub fail_next_sync: bool,
     /// Whether the next read, load or folder listing fails, whichever comes first.
     pub fail_next_read: bool,
+    /// Whether that read fails for lack of memory, which says nothing about the bytes.
+    pub spares_bytes: bool,
     /// Factor by which every operation takes longer; 0 and 1 mean the usual time.
     pub slow: u32,
 }
@@ -576,7 +578,9 @@ impl SimDisk {
     }
 
     fn read_works(&mut self) -> Result<(), DiskError> {
+        let spares_bytes = self.faults.spares_bytes;
         works(&mut self.faults.fail_next_read)
+            .map_err(|error| if spares_bytes { DiskError::Io(12) } else { error })
     }
 
     fn create(&mut self, file: FileNo, size: u64, asked: u64) {

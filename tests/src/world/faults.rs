@@ -324,7 +324,10 @@ impl<B: Builder> World<B> {
                 if self.net.node(node).up {
                     self.counts.bad_disks += 1;
                     self.nodes[node].fatal_expected = true;
+                    // Nodes of the first release cannot fill the hole that an unreadable sector leaves in a truncation.
+                    let spares_bytes = self.config.damage.is_none() && !self.config.forgets;
                     let faults = &mut self.host(node, shard).disk.faults;
+                    faults.spares_bytes = spares_bytes;
                     match fault {
                         Fault::FailWrite(..) => faults.fail_next_write = true,
                         _ => faults.fail_next_read = true,
