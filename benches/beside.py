@@ -3,6 +3,7 @@
 
     benches/beside.py kafka --write         the figures of README.md and docs/; needs Maven and Java 17
     benches/beside.py alone                 the same loads without Kafka
+    benches/beside.py aeron                 a replicated service beside Aeron Cluster; needs Maven and Java 17
     benches/beside.py path/to/highwater
     benches/beside.py plain                 TLS for clients (one node) and between nodes (three) beside none; needs openssl
 
@@ -25,7 +26,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from comparison import pages, table
+from comparison import aeron, pages, table
 from comparison.brokers import JOIN_DELAY_MS, Brokers, Highwater, Kafka, fetch_kafka
 from comparison.loads import BESIDE_HIGHWATER, BESIDE_KAFKA, BESIDE_PLAIN, Load
 from comparison.rounds import Runs, connection_costs, forgiven, measure
@@ -41,9 +42,10 @@ ROUND_SECONDS, LOAD_SECONDS, START_SECONDS, END_SECONDS = 7, 15, 25, 15
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("other", help="`kafka`, `alone`, `plain`, or the path of another highwater binary")
+    add("other", help="`kafka`, `aeron`, `alone`, `plain`, or the path of another highwater binary")
     add("--node", type=Path, default=TARGET / "release/highwater")
     add("--bench", type=Path, default=TARGET / "release/highwater-bench")
+    add("--ledger", type=Path, default=TARGET / "release/examples/ledger", help="the service for `aeron`")
     add("--dir", type=Path, default=TARGET, help="a folder on the disk to measure")
     add("--runs", type=int, help="rounds of each load (default: 3)")
     add("--duration", help="of a run (default: 3s, and 1s with --write); the quiet client gets at least 2s")
@@ -59,10 +61,10 @@ def parse() -> argparse.Namespace:
         parser.error(str(error))
     if options.write and options.other != "kafka" and not (options.smoke and options.other == "alone"):
         parser.error("--write is for `kafka`")
-    others = [] if options.other in ("kafka", "alone", "plain") else [Path(options.other)]
-    for program in (options.node, options.bench, *others):
+    others = [] if options.other in ("kafka", "aeron", "alone", "plain") else [Path(options.other)]
+    for program in (options.node, options.ledger if options.other == "aeron" else options.bench, *others):
         if not program.is_file():
-            parser.error(f"{program} is missing: cargo build --release --bin highwater --bin highwater-bench")
+            parser.error(f"{program} is missing: cargo build --release --bin highwater --bin highwater-bench --example ledger")
     return options
 
 
@@ -137,6 +139,9 @@ def main() -> int:
     loads = {"kafka": BESIDE_KAFKA, "alone": BESIDE_KAFKA, "plain": BESIDE_PLAIN}.get(options.other, BESIDE_HIGHWATER)
     loads = [load for load in loads if re.search(options.only, load.key)]
     TARGET.mkdir(exist_ok=True)
+    if options.other == "aeron":
+        aeron.compare(options.node.resolve(), options.ledger.resolve(), options.dir.resolve(), options.runs or 3)
+        return 0
     if options.other == "kafka":
         try:
             fetch_kafka(TARGET)

@@ -11,15 +11,16 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! Begin with [`api`]. Implement [`Resident`] to keep your own state on the engine's cores, or [`shards::front::Front`]
-//! to serve your own network protocol from them.
+//! Begin with [`api`]. A [`service`] is your own replicated state machine on the engine's cores, and a [`Protocol`] your
+//! own network protocol there. [`Resident`] and [`shards::front::Front`] are the same at a lower level.
 //!
 //! These parts can be used on their own, without starting an engine. Each has an example:
 //!
 //! | part | what it does | feature |
 //! |---|---|---|
 //! | [`raft::Store`] | replicates a state machine of your own | `raft` |
-//! | [`net`] | authenticated calls between processes | `raft` |
+//! | [`replication`] | replicates logs of your own: follower fetchers, in-sync replicas, high watermarks and epochs | `raft` |
+//! | [`net`] | authenticated calls between processes, over TCP or QUIC | `raft` |
 //! | [`runtime::swim`] | membership by gossip over UDP; [`swim`] is its state machine | `swim` |
 //! | [`isr`] | in-sync replicas and the high watermark of a partition | |
 //! | [`placement`] | places replicas on nodes and racks | |
@@ -68,11 +69,15 @@ mod manual;
 mod pem;
 #[cfg(feature = "raft")]
 pub mod raft;
+#[cfg(feature = "raft")]
+pub mod replication;
 #[cfg(feature = "swim")]
 pub mod runtime;
 #[cfg(feature = "raft")]
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod store;
+#[cfg(feature = "node")]
+pub mod testing;
 #[cfg(feature = "metrics")]
 mod text;
 
@@ -80,7 +85,8 @@ pub use allocator::Wiping;
 #[cfg(feature = "node")]
 pub use api::{
     AppendId, Caller, Calls, Consumer, Core, Delivery, Engine, Event, Group, GroupEvent, Partition, Placed,
-    Producer, ReadId, Record, Records, Resident, Serving, Start, Topic,
+    Producer, Protocol, ReadId, Record, Records, Remote, Resident, Serving, Session, Start, Topic,
+    Transaction, service,
 };
 pub use config::{Config, Cores};
 #[cfg(feature = "raft")]

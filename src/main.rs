@@ -37,6 +37,7 @@ fn main() -> ExitCode {
         Command::Config(command) => command.run_to(&mut std::io::stdout().lock()),
         Command::Topic(command) => command.run(&mut std::io::stdout().lock()),
         Command::Group(command) => command.run(&mut std::io::stdout().lock()),
+        Command::Service(command) => command.run(&mut std::io::stdout().lock()),
         Command::User(command) => command.run(&mut std::io::stdout().lock()),
         Command::Acl(command) => command.run(&mut std::io::stdout().lock()),
         Command::Cluster(command) => command.run(&mut std::io::stdout().lock()),

@@ -80,6 +80,9 @@ pub enum PartitionError {
     /// A queue of the shard is full, or its journal is not ready. The client should retry.
     #[error("the shard's queue of unwritten records is full; try again")]
     Overloaded,
+    /// Another node's ACLs do not allow the operation. A shard never says this itself.
+    #[error("no ACL allows this user the operation; `highwater acl list` shows them")]
+    Denied,
     /// The log could not be read from disk.
     #[error("the log could not be read")]
     StorageFailed,

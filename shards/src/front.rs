@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::handoff::Packed;
 use crate::ids::{ConnId, NodeId, PartitionId, ShardId, TopicId};
-use crate::mail::{Answer, Op, Token};
+use crate::mail::{Answer, Op, PartitionError, ReplyTo, Token};
 use crate::stats::{FrontStats, LoginStats};
 use crate::time::Instant;
 
@@ -178,6 +178,26 @@ pub trait Front: Sized + 'static {
     /// Whether the protocol is still passing on its state of the partition that has moved. The next move waits for that.
     #[doc(hidden)]
     fn is_handing_over(&self) -> bool {
+        false
+    }
+
+    /// Handles an [`Op::Call`] in the session of [`Self::has_inside`], which answers once with [`Act::Answer`].
+    #[doc(hidden)]
+    fn on_call(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        _: &mut Self::Session,
+        from: ReplyTo,
+        _: PartitionId,
+        _: Bytes,
+    ) {
+        cx.acts.push(Act::Answer { to: from, answer: Answer::Called(Err(PartitionError::NotOwned)) });
+    }
+
+    /// Whether sessions of this listener send without being asked. Pausing a client's requests does not bound what it
+    /// leaves unread then, so it is disconnected when that becomes too much.
+    #[doc(hidden)]
+    fn pushes(&self, _listener: u8) -> bool {
         false
     }
 
@@ -364,6 +384,9 @@ pub enum Act<F: Front> {
         /// The limit in bytes; `None` restores the node's limit.
         bytes_max: Option<u32>,
     },
+    /// Passes an answer to another session or thread.
+    #[doc(hidden)]
+    Answer { to: ReplyTo, answer: Answer },
 }
 
 impl<F: Front> Act<F> {
@@ -375,6 +398,7 @@ impl<F: Front> Act<F> {
             Self::Send { parts } => Act::Send { parts },
             Self::SetTimer { token, at } => Act::SetTimer { token, at },
             Self::CancelTimer { token } => Act::CancelTimer { token },
+            Self::Answer { to, answer } => Act::Answer { to, answer },
             Self::Close { reason } => Act::Close { reason },
             Self::LimitFrames { bytes_max } => Act::LimitFrames { bytes_max },
         }

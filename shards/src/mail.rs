@@ -131,6 +131,9 @@ pub enum Op {
     },
     /// Lists the producers that the replica tracks.
     DescribeProducers,
+    /// Passes a request to the service that runs on the partition.
+    #[doc(hidden)]
+    Call(Bytes),
 }
 
 /// What [`Op::Locate`] looks for in the log.
@@ -164,6 +167,9 @@ pub enum Answer {
     Deleted(Result<Offset, PartitionError>),
     /// The result of [`Op::DescribeProducers`], ordered by producer id.
     Producers(Result<Vec<ActiveProducer>, PartitionError>),
+    /// The response to [`Op::Call`].
+    #[doc(hidden)]
+    Called(Result<Bytes, PartitionError>),
 }
 
 impl Answer {
@@ -173,6 +179,7 @@ impl Answer {
             Op::Append { .. } | Op::WriteTransactional { .. } => Self::Appended(Err(error)),
             Op::Committed(op) | Op::InTransaction(_, op) => Self::refusal(op, error),
             Op::DescribeProducers => Self::Producers(Err(error)),
+            Op::Call(_) => Self::Called(Err(error)),
             Op::Read { .. } => Self::Read(Err(error.into())),
             Op::Locate { .. } => Self::Located(Err(error)),
             Op::EpochEnd { .. } => Self::EpochEnd(Err(error)),

@@ -1,6 +1,6 @@
 //! An in-process consumer that reads all partitions of a topic concurrently.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::Stream;
 use futures_util::task::AtomicWaker;
 use highwater_shards::ids::Offset;
 use highwater_shards::mail::{Answer, Locate, Op, PartitionError, ReadError, Token};
@@ -18,7 +19,7 @@ use super::inbox::{Inbox, Owner};
 use super::record::Records;
 use super::roads::Roads;
 use super::site::Site;
-use crate::handle::{Error, ErrorKind, Result, block_on, block_on_for};
+use crate::handle::{Error, ErrorKind, Result, block_on, block_on_for, until_stopped};
 
 /// Backoff before retrying a failed read of a partition.
 const RETRY: Duration = Duration::from_millis(20);
@@ -55,11 +56,20 @@ pub struct ConsumerBuilder {
     topic: String,
     start: Start,
     ahead_bytes: usize,
+    partitions: Option<Vec<u32>>,
+    more: Vec<String>,
 }
 
 impl ConsumerBuilder {
     pub(super) fn new(site: &Arc<Site>, topic: &str) -> Self {
-        Self { site: Arc::clone(site), topic: topic.to_owned(), start: Start::Latest, ahead_bytes: 32 << 20 }
+        Self {
+            site: Arc::clone(site),
+            topic: topic.to_owned(),
+            start: Start::Latest,
+            ahead_bytes: 32 << 20,
+            partitions: None,
+            more: Vec::new(),
+        }
     }
 
     /// Sets the position at which reading starts. The default is [`Start::Latest`].
@@ -75,13 +85,42 @@ impl ConsumerBuilder {
         self
     }
 
+    /// Reads only these partitions of the first topic.
+    pub fn partitions(mut self, partitions: &[u32]) -> Self {
+        self.partitions = Some(partitions.to_vec());
+        self
+    }
+
+    /// Reads all partitions of one more topic. [`Records::topic`] tells them apart. The consumer's methods that name a
+    /// partition concern the first topic.
+    pub fn topic(mut self, more: &str) -> Self {
+        if self.topic != more && self.more.iter().all(|known| known != more) {
+            self.more.push(more.to_owned());
+        }
+        self
+    }
+
     /// Opens the consumer. This blocks only for [`Start::Latest`], and briefly.
     ///
     /// # Errors
-    /// When there is no such topic.
-    pub fn open(self) -> Result<Consumer> {
-        let start = self.start;
-        self.open_in(State::Starting(start), State::Starting(Start::Earliest))
+    /// When there is no such topic or partition.
+    pub fn open(mut self) -> Result<Consumer> {
+        let (start, partitions, more) = (self.start, self.partitions.take(), std::mem::take(&mut self.more));
+        self.ahead_bytes /= 1 + more.len();
+        let more =
+            more.into_iter().map(|topic| Self { topic, ..self.clone() }.open()).collect::<Result<_>>()?;
+        let Some(partitions) = partitions else {
+            return Ok(Consumer {
+                more,
+                ..self.open_in(State::Starting(start), State::Starting(Start::Earliest))?
+            });
+        };
+        let mut consumer = Consumer { more, ..self.open_resting()? };
+        partitions
+            .into_iter()
+            .try_for_each(|partition| consumer.change(partition, State::Starting(start)))?;
+        consumer.fix_latest();
+        Ok(consumer)
     }
 
     /// Opens a consumer whose partitions are all paused; [`Consumer::seek`] starts reading a partition.
@@ -90,6 +129,7 @@ impl ConsumerBuilder {
     }
 
     fn open_in(self, state: State, state_of_new: State) -> Result<Consumer> {
+        self.site.know(&self.topic)?;
         let news = news(&self.site);
         let image = self.site.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
@@ -101,8 +141,11 @@ impl ConsumerBuilder {
         let lane = Lane::new(state);
         let mut consumer = Consumer {
             news,
-            topic: self.topic.clone(),
-            roads: Roads::new(topic, &self.site, &inbox),
+            topic: Arc::clone(&topic.name),
+            more: VecDeque::new(),
+            paused: BTreeSet::new(),
+            is_first: true,
+            roads: Roads::new(topic, &self.site, Arc::clone(&inbox) as _),
             inbox,
             signal,
             lanes: vec![lane; count],
@@ -194,7 +237,12 @@ impl Lane {
 /// If records are deleted before they are read, the consumer skips to the oldest retained record.
 pub struct Consumer {
     site: Arc<Site>,
-    pub(super) topic: String,
+    pub(super) topic: Arc<str>,
+    /// The consumers of further topics, the one whose turn it is first.
+    more: VecDeque<Consumer>,
+    /// Whether this topic is looked at before those.
+    is_first: bool,
+    paused: BTreeSet<u32>,
     news: News,
     pub(super) roads: Roads,
     inbox: Arc<Inbox>,
@@ -234,6 +282,16 @@ impl Consumer {
             self.fix_latest();
         }
         Ok(())
+    }
+
+    /// Holds a partition's records back until [`Self::resume`]. It keeps its position.
+    pub fn pause(&mut self, partition: u32) {
+        self.paused.insert(partition);
+    }
+
+    /// Ends the pause of a partition.
+    pub fn resume(&mut self, partition: u32) {
+        self.paused.remove(&partition);
     }
 
     /// Ties [`Start::Latest`] to the present, so that no record is missed that is published after this returns.
@@ -293,6 +351,10 @@ impl Consumer {
         self.change(partition, State::Starting(from))
     }
 
+    pub(super) fn reads(&self, partition: u32) -> bool {
+        self.lanes.get(partition as usize).is_some_and(|lane| !matches!(lane.state, State::Resting))
+    }
+
     /// Stops reading a partition.
     pub(super) fn rest(&mut self, partition: u32) -> Result<()> {
         self.change(partition, State::Resting)
@@ -326,6 +388,22 @@ impl Consumer {
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Records>> {
+        self.is_first = !self.is_first || self.more.is_empty();
+        let own = if self.is_first { self.poll_own(cx) } else { Poll::Pending };
+        if own.is_ready() {
+            return own;
+        }
+        for _ in 0..self.more.len() {
+            let polled = self.more[0].poll_own(cx);
+            self.more.rotate_left(1);
+            if polled.is_ready() {
+                return polled;
+            }
+        }
+        if self.is_first { own } else { self.poll_own(cx) }
+    }
+
+    fn poll_own(&mut self, cx: &mut Context<'_>) -> Poll<Result<Records>> {
         self.signal.0.register(cx.waker());
         while self.news.as_mut().poll(cx).is_ready() {
             self.news = news(&self.site);
@@ -338,7 +416,8 @@ impl Consumer {
             while let Some(index) = self.todo.pop() {
                 self.ask(index);
             }
-            if let Some((partition, records)) = self.ready.pop_front() {
+            let first = self.ready.iter().position(|(partition, _)| !self.paused.contains(partition));
+            if let Some((partition, records)) = first.and_then(|at| self.ready.remove(at)) {
                 if records.is_ok() {
                     // The next ones are on their way while the program looks at these.
                     self.ask(partition as usize);
@@ -432,7 +511,7 @@ impl Consumer {
                 self.todo.push(index);
             }
             (Answer::Read(Ok(read)), State::At(offset)) if !read.records.is_empty() => {
-                let records = Records::new(partition, offset, read);
+                let records = Records::new(&self.topic, partition, offset, read);
                 if let Ok(records) = &records {
                     lane.state = State::At(records.next);
                     if records.is_void() {
@@ -471,6 +550,13 @@ impl Consumer {
                 }
                 self.later(token, RETRY_SLOWLY);
             }
+            (
+                Answer::Read(Err(ReadError { error: PartitionError::Denied, .. }))
+                | Answer::Located(Err(PartitionError::Denied)),
+                _,
+            ) => {
+                self.deleted = Some(Error::denied(&self.topic));
+            }
             _ => self.later(token, RETRY),
         }
     }
@@ -482,6 +568,15 @@ fn is_damage(error: PartitionError) -> bool {
         error,
         PartitionError::StorageFailed | PartitionError::Damaged { .. } | PartitionError::CorruptBatch
     )
+}
+
+/// Yields what [`Consumer::next`] does, and ends with the engine.
+impl Stream for Consumer {
+    type Item = Result<Records>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.get_mut().poll(cx).map(until_stopped)
+    }
 }
 
 /// A future that yields the consumer's next records. Await it, or call [`Next::wait`].

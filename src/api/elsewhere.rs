@@ -1,27 +1,37 @@
-//! Forwards operations to partition leaders on other nodes, as Kafka requests. Each remote node has its own thread.
+//! Forwards operations to partition leaders on other nodes, as Kafka requests. Each handle has a line to each such node.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::mpsc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use highwater_services::wire::Response;
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex};
 use highwater_shards::mail::{
     Acks, Answer, Appended, Locate, Located, Op, PartitionError, ReadEnds, ReadError, ReadOut, Token,
 };
-use highwater_shards::reactor::outside::Answers as _;
+use highwater_shards::reactor::outside::Answers;
+use tokio::sync::mpsc;
 
-use super::inbox::Inbox;
-use super::site::Site;
-use crate::error::Failure;
+use super::site::{NO_SERVICE, Site};
+use crate::client::ANSWER_GRACE;
+use crate::client::line::Line;
+use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
-use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use crate::runtime::NodeClient;
+use crate::kafka::messages::offsets::{
+    DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic, ListOffsetsPartition,
+    ListOffsetsRequest, ListOffsetsTopic,
+};
+use crate::kafka::messages::produce::{
+    PartitionProduceData, PartitionProduceResponse, ProduceRequest, TopicProduceData,
+};
 
 /// The newest version of Produce and Fetch that identifies topics by name. Later versions use topic ids.
 const BY_NAME: i16 = 12;
+/// The first version of Produce whose response can carry that of a service.
+const WITH_TAGS: i16 = 9;
 /// Timeout for a request to another node.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait time of a Fetch request to another node.
@@ -35,94 +45,156 @@ pub(super) struct Job {
     pub op: Op,
 }
 
-/// A link to one remote node. Dropping the link ends its thread.
+/// A link to one remote node. Calls to a service go out at once, and a task gathers the other operations.
 pub(super) struct Link {
-    jobs: mpsc::Sender<Job>,
+    road: Road,
+    jobs: mpsc::UnboundedSender<Job>,
 }
 
 impl Link {
-    /// Starts the link's thread. Returns `None` if the thread cannot be spawned. Only the first such failure is logged,
-    /// because callers keep retrying.
-    pub fn start(node: NodeId, site: Arc<Site>, topic: Arc<str>, inbox: Arc<Inbox>) -> Option<Self> {
-        let (jobs, queue) = mpsc::channel();
-        let road = Road { node, site, topic, inbox, client: None };
-        let started = std::thread::Builder::new().name("engine-link".into()).spawn(move || road.run(&queue));
-        if let Err(error) = started {
-            static LOGGED: std::sync::Once = std::sync::Once::new();
-            LOGGED.call_once(|| tracing::error!(%error, "the engine cannot start a thread for node {node}"));
-            return None;
-        }
-        Some(Self { jobs })
+    pub fn new(node: NodeId, site: &Arc<Site>, topic: &Arc<str>, inbox: &Arc<dyn Answers>) -> Self {
+        let (jobs, queue) = mpsc::unbounded_channel();
+        let road = Road {
+            site: Arc::clone(site),
+            topic: Arc::clone(topic),
+            inbox: Arc::clone(inbox),
+            line: site.line(node),
+        };
+        site.spawn(road.clone().run(queue));
+        Self { road, jobs }
     }
 
-    pub fn send(&self, job: Job) {
-        // The thread runs for as long as the link exists.
-        let _ = self.jobs.send(job);
+    /// Returns whether an answer will come.
+    pub fn send(&self, job: Job) -> bool {
+        let Op::Call(request) = job.op else { return self.jobs.send(job).is_ok() };
+        let partitions = vec![PartitionProduceData { index: index(job.index), records: Some(request) }];
+        let (inbox, topic) = (Arc::clone(&self.road.inbox), Arc::clone(&self.road.topic));
+        self.road.line.send(
+            WITH_TAGS..=BY_NAME,
+            TIMEOUT,
+            self.road.produce(-1, partitions),
+            move |response| {
+                let told = response
+                    .ok()
+                    .and_then(|mut response| response.responses.pop()?.partition_responses.pop());
+                let response = told.ok_or(PartitionError::TimedOut).and_then(|told| called(&topic, told));
+                inbox.on_answer(job.token, Answer::Called(response));
+            },
+        );
+        true
     }
 }
 
+fn called(topic: &str, told: PartitionProduceResponse) -> Result<Bytes, PartitionError> {
+    let why = match ErrorCode::ALL.iter().find(|code| code.wire() == told.error_code) {
+        Some(ErrorCode::None) => return Ok(told.service_response),
+        Some(ErrorCode::TopicAuthorizationFailed) => crate::handle::Error::denied(topic).to_string(),
+        Some(ErrorCode::CorruptMessage | ErrorCode::InvalidRecord | ErrorCode::InvalidTopic) => {
+            NO_SERVICE.into()
+        }
+        _ => return Err(PartitionError::NotOwned),
+    };
+    Ok(Response::Refused(why).encode())
+}
+
+#[derive(Clone)]
 struct Road {
-    node: NodeId,
     site: Arc<Site>,
     topic: Arc<str>,
-    inbox: Arc<Inbox>,
-    client: Option<NodeClient>,
+    inbox: Arc<dyn Answers>,
+    line: Line,
 }
 
 impl Road {
-    fn run(mut self, queue: &mpsc::Receiver<Job>) {
-        while let Ok(first) = queue.recv() {
-            let jobs = std::iter::once(first).chain(queue.try_iter());
-            let (mut appends, mut reads) = (Vec::new(), BTreeMap::new());
-            for mut job in jobs {
+    async fn run(self, mut queue: mpsc::UnboundedReceiver<Job>) {
+        let mut jobs = Vec::new();
+        while queue.recv_many(&mut jobs, usize::MAX).await > 0 {
+            let (mut appends, mut reads) = (Vec::<Job>::new(), BTreeMap::new());
+            for mut job in jobs.drain(..) {
                 // All reads and lookups have this isolation.
                 if let Op::Committed(op) = job.op {
                     job.op = *op;
                 }
-                match &job.op {
-                    Op::Append { .. } => appends.push(job),
+                match job.op {
+                    Op::Append { .. } => {
+                        // A response names each partition once.
+                        if appends.iter().any(|earlier| earlier.index == job.index) {
+                            self.append(std::mem::take(&mut appends)).await;
+                        }
+                        appends.push(job);
+                    }
                     // A later read of a partition follows a seek, so nobody waits for the earlier one.
                     Op::Read { .. } => drop(reads.insert(job.index, job)),
                     Op::Locate { at, .. } => {
-                        let located = self.locate(job.index, *at);
-                        self.inbox.on_answer(job.token, Answer::Located(located));
+                        self.answer(job.token, Answer::Located(self.locate(job.index, at).await))
+                    }
+                    Op::DeleteRecords { before, .. } => {
+                        self.answer(job.token, Answer::Deleted(self.trim(job.index, before).await))
                     }
                     op => unreachable!("handles do not ask for {op:?}"),
                 }
             }
             if !appends.is_empty() {
-                self.append(appends);
+                self.append(appends).await;
             }
             if !reads.is_empty() {
-                self.read(reads.into_values().collect());
+                self.read(reads.into_values().collect()).await;
             }
         }
     }
 
-    /// Calls the node, connecting first if necessary. After a failure, the next call reconnects.
-    fn call<T>(
-        &mut self,
-        call: impl FnOnce(&mut NodeClient) -> Result<T, Failure>,
-    ) -> Result<T, PartitionError> {
-        let client = match &mut self.client {
-            Some(client) => client,
-            None => match self.site.connect(self.node, TIMEOUT) {
-                Ok(client) => self.client.insert(client),
-                Err(failure) => {
-                    tracing::debug!("{}", failure.message);
-                    return Err(PartitionError::NotLeader);
-                }
-            },
-        };
-        call(client).map_err(|failure| {
-            tracing::debug!("{}", failure.message);
-            self.client = None;
-            // The node may have done it.
-            PartitionError::TimedOut
+    fn answer(&self, token: Token, answer: Answer) {
+        if matches!(answer, Answer::Appended(Err(_)) | Answer::Read(Err(_)) | Answer::Located(Err(_))) {
+            self.site.doubt_metadata();
+        }
+        self.inbox.on_answer(token, answer);
+    }
+
+    async fn call<C: Call<Response: Send> + Send + 'static>(
+        &self,
+        versions: RangeInclusive<i16>,
+        request: C,
+    ) -> Result<C::Response, PartitionError> {
+        self.line.call(versions, TIMEOUT + ANSWER_GRACE, request).await.map_err(|why| {
+            tracing::debug!("{}", why.failure.message);
+            // The node may have done what was sent.
+            if why.was_sent { PartitionError::TimedOut } else { PartitionError::NotLeader }
         })
     }
 
-    fn append(&mut self, jobs: Vec<Job>) {
+    fn produce(&self, acks: i16, partition_data: Vec<PartitionProduceData>) -> ProduceRequest {
+        let topic =
+            TopicProduceData { name: Arc::clone(&self.topic), partition_data, ..TopicProduceData::default() };
+        ProduceRequest {
+            acks,
+            timeout_ms: TIMEOUT.as_millis() as i32,
+            topic_data: vec![topic],
+            ..ProduceRequest::default()
+        }
+    }
+
+    async fn trim(
+        &self,
+        partition: PartitionIndex,
+        before: Option<Offset>,
+    ) -> Result<Offset, PartitionError> {
+        let partitions = vec![DeleteRecordsPartition {
+            partition_index: index(partition),
+            offset: before.map_or(-1, Offset::wire),
+        }];
+        let topics = vec![DeleteRecordsTopic { name: self.topic.to_string(), partitions }];
+        let response =
+            self.call(0..=2, DeleteRecordsRequest { topics, timeout_ms: TIMEOUT.as_millis() as i32 }).await?;
+        let told = response
+            .topics
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+            .next()
+            .ok_or(PartitionError::TimedOut)?;
+        check(told.error_code).map(|()| Offset::from_wire(told.low_watermark).unwrap_or_default())
+    }
+
+    async fn append(&self, jobs: Vec<Job>) {
         let (mut acks, mut partitions) = (1, Vec::new());
         for job in &jobs {
             let Op::Append { acks: wanted, records, .. } = &job.op else {
@@ -131,35 +203,30 @@ impl Road {
             acks = if *wanted == Acks::All { -1 } else { 1 };
             partitions.push(PartitionProduceData { index: index(job.index), records: Some(records.clone()) });
         }
-        let topic = TopicProduceData {
-            name: Arc::clone(&self.topic),
-            partition_data: partitions,
-            ..TopicProduceData::default()
-        };
-        let timeout_ms = i32::try_from(TIMEOUT.as_millis()).unwrap_or(i32::MAX);
-        let request =
-            ProduceRequest { acks, timeout_ms, topic_data: vec![topic], ..ProduceRequest::default() };
-        let response = self.call(|client| client.call_up_to(3, BY_NAME, &request));
+        let response = self.call(3..=BY_NAME, self.produce(acks, partitions)).await;
         for job in jobs {
             let appended = response.as_ref().map_err(|error| *error).and_then(|response| {
                 let partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
                 let told = partitions.into_iter().find(|told| told.index == index(job.index));
                 let told = told.ok_or(PartitionError::TimedOut)?;
-                check(told.error_code).map_err(|error| self.explain(job.index, error))?;
-                Ok(Appended {
+                check(told.error_code).map(|()| Appended {
                     base_offset: Offset::from_wire(told.base_offset).unwrap_or_default(),
                     log_start: Offset::from_wire(told.log_start_offset).unwrap_or_default(),
                     throttle: Duration::ZERO,
                     log_append_ms: None,
                 })
             });
-            self.inbox.on_answer(job.token, Answer::Appended(appended));
+            let appended = match appended {
+                Err(error) => Err(self.explain(job.index, error).await),
+                appended => appended,
+            };
+            self.answer(job.token, Answer::Appended(appended));
         }
     }
 
     /// Returns the error with its range, if `error` means that the partition serves nothing because it has lost records.
     /// Kafka has one code for that and for a corrupt batch, and only the answer to a Fetch carries the range.
-    fn explain(&mut self, partition: PartitionIndex, error: PartitionError) -> PartitionError {
+    async fn explain(&self, partition: PartitionIndex, error: PartitionError) -> PartitionError {
         if error != PartitionError::CorruptBatch {
             return error;
         }
@@ -168,12 +235,12 @@ impl Road {
         let topic =
             FetchTopic { topic: Arc::clone(&self.topic), partitions: vec![beyond], ..Default::default() };
         let request = FetchRequest { topics: vec![topic], ..FetchRequest::default() };
-        let response = self.call(|client| client.call_up_to(4, BY_NAME, &request)).unwrap_or_default();
+        let response = self.call(4..=BY_NAME, request).await.unwrap_or_default();
         let mut told = response.responses.iter().flat_map(|topic| &topic.partitions);
         told.find_map(|told| told.damaged.error()).unwrap_or(error)
     }
 
-    fn read(&mut self, jobs: Vec<Job>) {
+    async fn read(&self, jobs: Vec<Job>) {
         let partition = |job: &Job| {
             let Op::Read { offset, bytes_max, .. } = &job.op else { unreachable!("only reads are here") };
             FetchPartition {
@@ -192,7 +259,7 @@ impl Road {
             topics: vec![topic],
             ..FetchRequest::default()
         };
-        let response = self.call(|client| client.call_up_to(4, BY_NAME, &request));
+        let response = self.call(4..=BY_NAME, request).await;
         for job in jobs {
             let read = response.as_ref().map_err(|error| (*error).into()).and_then(|response| {
                 let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
@@ -200,7 +267,7 @@ impl Road {
                 read_out(told.ok_or(PartitionError::TimedOut)?)
             });
             let is_empty = matches!(&read, Ok(read) if read.records.is_empty());
-            self.inbox.on_answer(job.token, Answer::Read(read));
+            self.answer(job.token, Answer::Read(read));
             if is_empty {
                 // The node has waited for records already.
                 self.inbox.on_answer(job.token, Answer::Readable);
@@ -208,7 +275,7 @@ impl Road {
         }
     }
 
-    fn locate(&mut self, partition: PartitionIndex, at: Locate) -> Result<Option<Located>, PartitionError> {
+    async fn locate(&self, partition: PartitionIndex, at: Locate) -> Result<Option<Located>, PartitionError> {
         let timestamp = match at {
             Locate::Latest => -1,
             Locate::Earliest => -2,
@@ -224,10 +291,12 @@ impl Road {
             topics: vec![topic],
             ..Default::default()
         };
-        let response = self.call(|client| client.call_up_to(2, 7, &request))?;
+        let response = self.call(2..=7, request).await?;
         let told = response.topics.iter().flat_map(|topic| &topic.partitions).next();
         let told = told.ok_or(PartitionError::TimedOut)?;
-        check_read(told.error_code).map_err(|error| self.explain(partition, error))?;
+        if let Err(error) = check_read(told.error_code) {
+            return Err(self.explain(partition, error).await);
+        }
         Ok(Offset::from_wire(told.offset).map(|offset| Located {
             offset,
             timestamp_ms: (told.timestamp >= 0).then_some(told.timestamp),
@@ -282,6 +351,9 @@ fn check(code: i16) -> Result<(), PartitionError> {
     ];
     if code == ErrorCode::None.wire() {
         return Ok(());
+    }
+    if code == ErrorCode::TopicAuthorizationFailed.wire() {
+        return Err(E::Denied);
     }
     // The node has not heard of the topic yet.
     if code == ErrorCode::UnknownTopicOrPartition.wire() {

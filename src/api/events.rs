@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::Stream;
 use highwater_shards::ids::NodeId;
 use tokio::sync::watch;
 
 use super::site::Site;
-use crate::handle::{Error, Result, block_on, block_on_for};
+use crate::handle::{Error, Result, block_on, block_on_for, until_stopped};
 use crate::metadata::image::{Image, Topic};
 
 /// A change in the cluster.
@@ -37,9 +38,9 @@ pub enum Event {
 /// A stream of the cluster changes that occur after its creation. Events do not pile up: a slow reader sees only the
 /// net change since its last read, and misses intermediate states.
 pub struct Events {
-    images: watch::Receiver<Arc<Image>>,
     seen: Arc<Image>,
     queue: VecDeque<Event>,
+    news: News,
 }
 
 impl fmt::Debug for Events {
@@ -52,23 +53,51 @@ impl Events {
     pub(super) fn new(site: &Site) -> Self {
         let mut images = site.images.clone();
         let seen = Arc::clone(&images.borrow_and_update());
-        Self { images, seen, queue: VecDeque::new() }
+        Self { news: News::new(images), seen, queue: VecDeque::new() }
     }
 
     /// Returns the next change, as soon as there is one.
     #[expect(clippy::should_implement_trait, reason = "an iterator could not be awaited")]
     pub fn next(&mut self) -> NextChange<'_> {
-        NextChange(Box::pin(async {
-            loop {
-                if let Some(event) = self.queue.pop_front() {
-                    return Ok(event);
-                }
-                self.images.changed().await.map_err(|_| Error::stopped())?;
-                let new = Arc::clone(&self.images.borrow_and_update());
-                differences(&self.seen, &new, |event| self.queue.push_back(event));
-                self.seen = new;
+        NextChange(Box::pin(std::future::poll_fn(|cx| self.poll(cx))))
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Event>> {
+        loop {
+            if let Some(event) = self.queue.pop_front() {
+                return Poll::Ready(Ok(event));
             }
-        }))
+            let new = std::task::ready!(self.news.poll(cx))?;
+            differences(&self.seen, &new, |event| self.queue.push_back(event));
+            self.seen = new;
+        }
+    }
+}
+
+/// Yields what [`Events::next`] does, and ends with the engine.
+impl Stream for Events {
+    type Item = Result<Event>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.get_mut().poll(cx).map(until_stopped)
+    }
+}
+
+type Images = watch::Receiver<Arc<Image>>;
+
+/// Waits for metadata that a receiver has not seen.
+pub(super) struct News(Pin<Box<dyn Future<Output = (bool, Images)> + Send + Sync>>);
+
+impl News {
+    pub fn new(mut images: Images) -> Self {
+        Self(Box::pin(async move { (images.changed().await.is_ok(), images) }))
+    }
+
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Arc<Image>>> {
+        let (is_running, mut images) = std::task::ready!(self.0.as_mut().poll(cx));
+        let image = Arc::clone(&images.borrow_and_update());
+        *self = Self::new(images);
+        Poll::Ready(is_running.then_some(image).ok_or_else(Error::stopped))
     }
 }
 

@@ -20,8 +20,7 @@
 //!
 //! Every asynchronous operation can be awaited in any async runtime, or blocked on by a plain thread.
 //!
-//! To serve a custom protocol, implement [`highwater_shards::front::Front`] and register the implementation with
-//! [`Config::serve`](crate::Config::serve).
+//! A [`service`] is your replicated state machine, and a [`Protocol`] your own network protocol on the node's cores.
 
 mod advice;
 mod alarm;
@@ -31,47 +30,56 @@ mod events;
 mod group;
 mod inbox;
 mod producer;
+mod protocol;
 mod record;
+mod remote;
 mod resident;
 mod roads;
+pub mod service;
 mod serving;
 mod site;
 mod store;
 mod topic;
+mod transaction;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
-use highwater_shards::ids::{PartitionIndex, ShardId};
+use highwater_shards::ids::{NodeId, Offset, PartitionIndex, ShardId};
+use highwater_shards::mail::{Answer, Op};
+use highwater_shards::reactor::clock;
 use tokio::sync::{mpsc, watch};
 
 pub use crate::handle::{Error, ErrorKind, Outcome, Pending, Result};
 pub use consumer::{Consumer, ConsumerBuilder, Next, Start};
 pub use events::{Event, Events, NextChange};
 pub use group::{Group, GroupBuilder, GroupEvent, NextEvent};
+pub use highwater_shards::batch::Compression;
 pub use producer::{Delivery, Full, Placed, Producer, ProducerBuilder};
+pub use protocol::{Protocol, Session};
 pub use record::{Read, Record, Records};
+pub use remote::{Remote, RemoteBuilder};
 pub use resident::{AppendId, Caller, Calls, Core, Partition, ReadId, Resident};
 pub use serving::{OnCores, Serving};
-pub use store::Store;
+pub use store::{Changes, Store, Upcoming};
 pub use topic::Topic;
+pub use transaction::Transaction;
 
 #[cfg(feature = "cli")]
-pub(crate) use {producer::partitioner::of_key as partition_of_key, record::fetched};
+pub(crate) use {highwater_services::keys::of_key as partition_of_key, record::fetched};
 
-use serving::Waiting;
-use site::Site;
+use resident::Waiting;
+use service::{Service, ServiceHandle};
+use site::{CHANGE_MAX, Site};
 
 use crate::config::{Config, CoreClaims, Loaded, Setting, Sources, check, load};
 use crate::error::{ExitStatus, Failure};
-use crate::handle::block_on;
-use crate::metadata::request::{Reply, Request};
+use crate::handle::{block_on, block_on_for};
+use crate::metadata::request::{Reply, Request, TopicRef};
+use crate::metadata::topic_config::partition_config;
 use crate::runtime::boot::{Addresses, Node, boot_with, plan_cores};
 use crate::runtime::{Command, NodeError, Snapshot, ask};
-
-/// How long the creation of a topic may take.
-const CREATE_MAX: Duration = Duration::from_secs(30);
 
 /// Builds a node's configuration. It starts from the defaults and overrides individual keys.
 #[derive(Debug, Default)]
@@ -160,6 +168,8 @@ pub struct Engine {
     site: Arc<Site>,
     advice: Vec<String>,
     resident: Option<Waiting>,
+    /// Whether the topics of each of the program's services are there.
+    services: BTreeMap<String, watch::Receiver<Result<()>>>,
     _claims: CoreClaims,
 }
 
@@ -189,8 +199,8 @@ impl Engine {
         }
         let (plan, claims) = plan_cores(loaded)?;
         tracing::info!(%plan, "starting");
-        let (protocols, resident) = on_cores.prepare(&loaded.config, plan.shards.len())?;
-        let node = boot_with(&loaded.config, &plan, &protocols, on_cores.executors)?;
+        let (protocols, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len())?;
+        let node = boot_with(&loaded.config, &plan, &protocols, on_cores.executors.clone())?;
         let client = Client { commands: node.commands.clone() };
         let site = Site {
             node: loaded.config.cluster.node_id,
@@ -199,9 +209,14 @@ impl Engine {
             client,
             defaults: loaded.config.topic_defaults(),
             alarm: OnceLock::new(),
+            io: OnceLock::new(),
+            far: None,
         };
+        let site = Arc::new(site);
+        let services = on_cores.start(hosts.as_ref(), &site, &node, &loaded.config);
         Ok(Self {
-            site: Arc::new(site),
+            site,
+            services,
             addresses: node.addresses.clone(),
             commands: node.commands.clone(),
             ready: node.ready.clone(),
@@ -218,6 +233,12 @@ impl Engine {
         async move { ready.wait_for(|ready| *ready).await.is_ok() }
     }
 
+    /// Like [`Engine::ready`], for a thread that blocks. Fails if the node ends first.
+    pub fn started(&self) -> Pending<()> {
+        let ready = self.ready();
+        Pending::new(async { ready.await.then_some(()).ok_or_else(Error::stopped) })
+    }
+
     /// Returns the addresses on which the node listens.
     pub fn addresses(&self) -> &Addresses {
         &self.addresses
@@ -231,17 +252,74 @@ impl Engine {
     /// Creates a topic, and waits until each of its partitions has a leader.
     pub fn create_topic(&self, topic: Topic) -> Pending<()> {
         let (site, name) = (Arc::clone(&self.site), topic.0.name.clone());
-        let create =
-            Request::CreateTopics { topics: vec![topic.0], validate_only: false, timeout: CREATE_MAX };
         Pending::begun(async move {
-            match site.client.ask(create).await {
-                Some(Reply::CreateTopics(mut created)) if created.len() == 1 => {
-                    created.remove(0).map_err(Error::refused)?;
-                    site.topic_is_ready(&name).await
+            site.create_topic(topic.0).await?;
+            site.topic_is_ready(&name).await
+        })
+    }
+
+    /// Deletes a topic with its records.
+    pub fn delete_topic(&self, name: &str) -> Pending<()> {
+        let (client, topics) = (self.client(), vec![TopicRef::Name(name.to_owned())]);
+        Pending::begun(async move {
+            match client.ask(Request::DeleteTopics { topics, timeout: CHANGE_MAX }).await {
+                Some(Reply::DeleteTopics(mut all)) if all.len() == 1 => {
+                    all.remove(0).map(drop).map_err(Error::refused)
                 }
                 _ => Err(Error::stopped()),
             }
         })
+    }
+
+    /// Deletes the records of a partition before the offset `before`.
+    pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
+        let (site, name) = (Arc::clone(&self.site), topic.to_owned());
+        Pending::begun(async move {
+            let image = site.image();
+            let topic =
+                image.topic(&name).filter(|topic| topic.partition(PartitionIndex(partition)).is_some());
+            let topic = topic.ok_or_else(|| {
+                Error::new(ErrorKind::Unknown, format!("there is no partition {name}/{partition}"))
+            })?;
+            service::check_ordinary(topic)?;
+            if !partition_config(topic, &image, &site.defaults).log.delete {
+                return Err(Error::new(
+                    ErrorKind::Invalid,
+                    format!("`{name}` keeps the last record of each key, and cannot be trimmed"),
+                ));
+            }
+            let (before, deadline) = (Some(Offset(before.min(i64::MAX as u64))), clock::now() + CHANGE_MAX);
+            match roads::run_once(&site, topic, partition, Op::DeleteRecords { before, deadline }).await {
+                Answer::Deleted(deleted) => deleted.map(drop).map_err(Error::from),
+                _ => unreachable!("a deletion is answered with the log's start"),
+            }
+        })
+    }
+
+    /// Returns the node that leads a partition, as far as this node knows.
+    pub fn leader(&self, topic: &str, partition: u32) -> Option<NodeId> {
+        self.site.image().topic(topic)?.partition(PartitionIndex(partition))?.leader
+    }
+
+    /// Opens a writer of transactions. An earlier one with this transactional id is ended, and its transaction aborted.
+    pub fn transaction(&self, id: &str) -> Pending<Transaction> {
+        Transaction::open(&self.site, id)
+    }
+
+    /// Returns a handle for calling a service, whichever nodes run it. If this program has added the service, this
+    /// blocks for up to 30 s while its topics are being created.
+    ///
+    /// # Errors
+    /// When there is no such service, or the cluster has too few nodes for its replicas so far.
+    pub fn service<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
+        if let Some(mut created) = self.services.get(name).cloned() {
+            let is_final = |outcome: &Result<()>| {
+                outcome.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Exists)
+            };
+            block_on_for(&mut Box::pin(async { created.wait_for(is_final).await.is_ok() }), CHANGE_MAX);
+            created.borrow().clone()?;
+        }
+        ServiceHandle::open(&self.site, name)
     }
 
     /// Creates a topic like [`Engine::create_topic`], unless it exists. An existing topic keeps its settings.

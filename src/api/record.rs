@@ -138,6 +138,8 @@ pub(super) struct Readers {
 /// Records from one read of one partition. They share memory with the log.
 #[derive(Clone)]
 pub struct Records {
+    topic: Arc<str>,
+    high_watermark: Offset,
     partition: u32,
     /// The header and the decompressed records of each batch.
     batches: Vec<(BatchHeader, Bytes)>,
@@ -159,7 +161,7 @@ impl fmt::Debug for Records {
 
 impl Records {
     /// Wraps the batches of a log read, and filters out transaction markers and aborted transactions.
-    pub(crate) fn new(partition: u32, from: Offset, read: ReadOut) -> Result<Self> {
+    pub(crate) fn new(topic: &Arc<str>, partition: u32, from: Offset, read: ReadOut) -> Result<Self> {
         let damaged = |why: String| {
             Error::new(
                 ErrorKind::Damaged,
@@ -184,12 +186,23 @@ impl Records {
             let plain = if is_part { bytes.slice_ref(plain) } else { Bytes::from(unpacked) };
             batches.push((header, plain));
         }
-        Ok(Self { partition, batches, from, next, has_holes, read_by: None })
+        let (topic, high_watermark) = (Arc::clone(topic), read.high_watermark);
+        Ok(Self { topic, high_watermark, partition, batches, from, next, has_holes, read_by: None })
     }
 
     /// Whether there is nothing to deliver: the read was empty, or held only transaction markers and aborted records.
     pub(super) fn is_void(&self) -> bool {
         self.batches.is_empty()
+    }
+
+    /// Returns the name of the topic that the records are from.
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the offset after the last record that was committed when these were read.
+    pub fn high_watermark(&self) -> u64 {
+        self.high_watermark.0
     }
 
     /// Returns the index of the partition that the records are from.

@@ -7,14 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
-use highwater_shards::mail::{Op, Token};
-use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
+use highwater_shards::mail::{Answer, Op, PartitionError, Token};
+use highwater_shards::reactor::outside::{Answers, Visitor};
 
 use super::elsewhere::{Job, Link};
-use super::inbox::Inbox;
 use super::site::Site;
 use crate::handle::{Error, Result};
-use crate::metadata::image::Topic;
+use crate::metadata::image::{Image, Topic};
 
 /// Routes a producer's or consumer's operations to the partition leaders of one topic.
 pub(super) struct Roads {
@@ -22,21 +21,20 @@ pub(super) struct Roads {
     /// The topic's id. A recreated topic of the same name has another id, and its offsets are unrelated.
     pub id: TopicId,
     site: Arc<Site>,
-    inbox: Arc<Inbox>,
+    inbox: Arc<dyn Answers>,
     /// One channel to each local shard.
     here: Vec<Visitor>,
     elsewhere: Mutex<BTreeMap<NodeId, Link>>,
 }
 
 impl Roads {
-    pub fn new(topic: &Topic, site: &Arc<Site>, inbox: &Arc<Inbox>) -> Self {
-        let enter = |gate: &Gate| gate.enter(Arc::clone(inbox) as Arc<dyn Answers>);
+    pub fn new(topic: &Topic, site: &Arc<Site>, inbox: Arc<dyn Answers>) -> Self {
         Self {
             topic: Arc::clone(&topic.name),
             id: topic.id,
             site: Arc::clone(site),
-            inbox: Arc::clone(inbox),
-            here: site.gates.iter().map(enter).collect(),
+            here: site.gates.iter().map(|gate| gate.enter(Arc::clone(&inbox))).collect(),
+            inbox,
             elsewhere: Mutex::default(),
         }
     }
@@ -59,22 +57,57 @@ impl Roads {
     /// Fails if the topic that `self` was created for has been deleted.
     pub fn submit(&self, index: u32, token: Token, op: Op) -> Result<bool> {
         let image = self.site.image();
-        let index = PartitionIndex(index);
         let topic = image.topic(&self.topic).filter(|topic| topic.id == self.id);
         let topic = topic.ok_or_else(|| Error::deleted(&self.topic))?;
-        let Some(leader) = topic.partition(index).and_then(|state| state.leader) else { return Ok(false) };
-        let partition = topic.partition_id(index);
-        if self.site.node == leader {
-            let Some(shard) = image.local_shard(partition) else { return Ok(false) };
-            self.here[usize::from(shard.0)].submit(token, partition, op);
-            return Ok(true);
+        let leader = topic.partition(PartitionIndex(index)).and_then(|state| state.leader);
+        if leader.is_none() {
+            self.site.doubt_metadata();
+        }
+        Ok(leader.is_some_and(|leader| self.submit_to(topic, &image, leader, index, token, op)))
+    }
+
+    /// Sends an operation to the replica on `node`. Returns whether an answer will come.
+    pub fn submit_to(
+        &self,
+        topic: &Topic,
+        image: &Image,
+        node: NodeId,
+        index: u32,
+        token: Token,
+        op: Op,
+    ) -> bool {
+        let index = PartitionIndex(index);
+        if self.site.node == node {
+            let partition = topic.partition_id(index);
+            let shard = image.local_shard(partition);
+            return shard.map(|shard| self.here[usize::from(shard.0)].submit(token, partition, op)).is_some();
         }
         let mut elsewhere = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
-        if !elsewhere.contains_key(&leader) {
-            let link =
-                Link::start(leader, Arc::clone(&self.site), Arc::clone(&self.topic), Arc::clone(&self.inbox));
-            elsewhere.extend(link.map(|link| (leader, link)));
-        }
-        Ok(elsewhere.get(&leader).map(|link| link.send(Job { index, token, op })).is_some())
+        let link = || Link::new(node, &self.site, &self.topic, &self.inbox);
+        elsewhere.entry(node).or_insert_with(link).send(Job { index, token, op })
+    }
+}
+
+struct Once(tokio::sync::mpsc::UnboundedSender<Option<Answer>>);
+
+// Only the first event counts, and nobody may be waiting any more.
+impl Answers for Once {
+    fn on_answer(&self, _: Token, answer: Answer) {
+        let _ = self.0.send(Some(answer));
+    }
+
+    fn on_end(&self) {
+        let _ = self.0.send(None);
+    }
+}
+
+/// Runs one operation at a partition's leader.
+pub(super) async fn run_once(site: &Arc<Site>, topic: &Topic, index: u32, op: Op) -> Answer {
+    let (sender, mut answers) = tokio::sync::mpsc::unbounded_channel();
+    let (roads, refusal) =
+        (Roads::new(topic, site, Arc::new(Once(sender))), Answer::refusal(&op, PartitionError::NotLeader));
+    match roads.submit(index, Token(0), op) {
+        Ok(true) => answers.recv().await.flatten().unwrap_or(refusal),
+        _ => refusal,
     }
 }

@@ -1,22 +1,32 @@
 //! This module lets the embedding program add its own protocols to a node. The node's shards serve them.
 
-use std::any::Any;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use crossbeam_queue::SegQueue;
+use highwater_services::service::Program;
 use highwater_shards::front::Front;
 use highwater_shards::ids::ShardId;
 use highwater_shards::reactor::boot::Executors;
 #[cfg(feature = "glommio")]
 use highwater_shards::reactor::glommio::HostedShard;
+use highwater_shards::reactor::outside::Gate;
+use tokio::sync::watch;
 
-use super::Settings;
-use super::resident::{self, Resident};
+use super::protocol::{Executor, Surroundings};
+use super::resident::{self, Resident, Waiting};
+use super::service::host::{Host, Hosts};
+use super::service::{self, Service};
+use super::site::Site;
+use super::{Settings, Topic};
 use crate::config::{Config, Loaded};
 use crate::error::{ExitStatus, Failure};
+use crate::handle::{Error, ErrorKind};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
+use crate::runtime::boot::Node;
 use crate::runtime::fronts::Protocol;
 
 /// A [`Config`] plus your application's extensions: custom protocols, per-core state and executors. Pass it to
@@ -30,20 +40,27 @@ pub struct Serving {
 /// The embedding program's extensions to a node: custom protocols, per-core state and executors.
 #[derive(Clone, Default)]
 pub struct OnCores {
-    protocols: Vec<Protocol>,
+    protocols: Vec<Listening>,
+    services: BTreeMap<String, (Topic, Arc<Program>)>,
     resident: Option<Prepare>,
     pub(super) executors: Option<Executors>,
 }
+
+/// A protocol with an address. A [`super::Protocol`] is made once its surroundings are known.
+#[derive(Clone)]
+enum Listening {
+    Front(Protocol),
+    Tasks(Arc<dyn Fn(Surroundings) -> Protocol + Send + Sync>),
+}
+
+/// The protocols of all shards, the residents' queues, and what the hosts of services share.
+type Prepared = (Vec<Protocol>, Option<Waiting>, Option<Arc<Hosts>>);
 
 impl fmt::Debug for Serving {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Serving").field("config", &self.config).finish_non_exhaustive()
     }
 }
-
-/// A type-erased `Residents<R>`: the queues that carry requests to the application's object on each shard.
-/// [`Engine::resident`](super::Engine::resident) downcasts it.
-pub(super) type Waiting = Arc<dyn Any + Send + Sync>;
 
 /// Sets up the application's `Resident` objects, given the number of shards. Returns their request queues, and the
 /// protocol handler that runs them.
@@ -133,6 +150,53 @@ impl Config {
         Serving { config: self, on_cores: OnCores::default() }.serve(address, make)
     }
 
+    /// Runs a [`Service`] on the topic `topic`, which the node creates if it is not there, with `NAME.snapshots` beside it.
+    /// `make` returns the first state of a partition. Every node that can get a replica must add the service.
+    pub fn service<S: Service>(self, topic: Topic, make: impl Fn() -> S + Send + Sync + 'static) -> Serving {
+        Serving { config: self, on_cores: OnCores::default() }.service(topic, make)
+    }
+
+    /// Serves a [`Protocol`](super::Protocol) at `address`. `make` is called once on each core.
+    ///
+    /// ```
+    /// use std::io::{Read, Write};
+    ///
+    /// use highwater::{Config, Engine, Protocol, Record, Result, Session, Topic};
+    ///
+    /// /// Appends each frame to the topic "inbox", and answers with its offset.
+    /// struct Inbox;
+    ///
+    /// impl Protocol for Inbox {
+    ///     async fn serve(&self, session: Session) -> Result<()> {
+    ///         let inbox = session.producer("inbox")?.open()?;
+    ///         loop {
+    ///             let at = inbox.publish(Record::new(&session.frame().await)).await?;
+    ///             session.send(&at.offset.to_be_bytes());
+    ///         }
+    ///     }
+    /// }
+    ///
+    /// # let data = std::env::temp_dir().join(format!("highwater-doc-protocol-{}", std::process::id()));
+    /// let engine = Engine::start(Config::new(&data).protocol("127.0.0.1:0".parse()?, || Inbox))?;
+    /// engine.create_topic(Topic::new("inbox").partitions(1)).wait()?;
+    ///
+    /// // A frame begins with its length: four bytes, big-endian.
+    /// let (mut client, mut answer) = (std::net::TcpStream::connect(engine.addresses().protocols[0])?, [1; 12]);
+    /// client.write_all(b"\0\0\0\x05hello")?;
+    /// client.read_exact(&mut answer)?;
+    /// assert_eq!(answer[4..], [0; 8]);
+    /// # engine.stop()?;
+    /// # std::fs::remove_dir_all(data)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn protocol<P: super::Protocol>(
+        self,
+        address: SocketAddr,
+        make: impl Fn() -> P + Send + Sync + 'static,
+    ) -> Serving {
+        Serving { config: self, on_cores: OnCores::default() }.protocol(address, make)
+    }
+
     /// Configures the node to run one [`Resident`], an object of your application, on each shard. `make` creates the
     /// object on the shard's thread. All of a node's residents have the same type.
     pub fn resident<R: Resident>(self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Serving {
@@ -195,7 +259,30 @@ impl Serving {
     where
         F: Front<View = Arc<Image>, Request = Request, Reply = Reply>,
     {
-        self.on_cores.protocols.push(Protocol::new(Some(address), make));
+        self.on_cores.protocols.push(Listening::Front(Protocol::new(Some(address), make)));
+        self
+    }
+
+    /// Adds a service; see [`Config::service`].
+    #[must_use]
+    pub fn service<S: Service>(mut self, topic: Topic, make: impl Fn() -> S + Send + Sync + 'static) -> Self {
+        let (name, program) = (topic.0.name.clone(), Program::new(&topic.0.name, make));
+        self.on_cores.services.insert(name, (topic, Arc::new(program)));
+        self
+    }
+
+    /// Adds a protocol; see [`Config::protocol`].
+    #[must_use]
+    pub fn protocol<P: super::Protocol>(
+        mut self,
+        address: SocketAddr,
+        make: impl Fn() -> P + Send + Sync + 'static,
+    ) -> Self {
+        let make = Arc::new(make);
+        self.on_cores.protocols.push(Listening::Tasks(Arc::new(move |around| {
+            let (make, around) = (Arc::clone(&make), Arc::new(around));
+            Protocol::new(Some(address), move |_| Executor::new(make(), &around)).movable()
+        })));
         self
     }
 
@@ -225,11 +312,7 @@ impl Serving {
 impl OnCores {
     /// Returns the application's custom protocols, which every shard runs. If a `Resident` is configured, also returns
     /// the residents' request queues, and adds the handler that runs the residents to the protocols.
-    pub(super) fn prepare(
-        &self,
-        config: &Config,
-        shards: usize,
-    ) -> Result<(Vec<Protocol>, Option<Waiting>), Failure> {
+    pub(super) fn prepare(&self, config: &Config, shards: usize) -> Result<Prepared, Failure> {
         let resident =
             self.resident.as_ref().map(|prepare| prepare(config, shards)).transpose().map_err(|error| {
                 Failure::new(
@@ -238,7 +321,68 @@ impl OnCores {
                 )
             })?;
         let (waiting, host) = resident.unzip();
-        Ok((self.protocols.iter().cloned().chain(host).collect(), waiting))
+        let hosts = Arc::new(Hosts {
+            programs: self
+                .services
+                .iter()
+                .map(|(name, (_, program))| (name.clone(), Arc::clone(program)))
+                .collect(),
+            folder: config.storage.data_dir.clone(),
+            node: OnceLock::new(),
+            mail: std::iter::repeat_with(SegQueue::new).take(shards).collect(),
+        });
+        let listening = self.protocols.iter().enumerate().map(|(index, protocol)| match protocol {
+            Listening::Front(protocol) => protocol.clone(),
+            Listening::Tasks(make) => {
+                // The seed is for SCRAM, which these protocols do not speak.
+                let security = config.security.clients.of_sessions([0; 32]);
+                make(Surroundings { hosts: Arc::clone(&hosts), security, resident: waiting.clone(), index })
+            }
+        });
+        let mut protocols: Vec<_> = listening.chain(host).collect();
+        let is_needed =
+            !self.services.is_empty() || self.protocols.iter().any(|of| matches!(of, Listening::Tasks(_)));
+        let hosts = is_needed.then_some(hosts);
+        protocols.extend(
+            hosts.clone().map(|hosts| Protocol::new(None, move |shard| Host::new(&hosts, shard)).movable()),
+        );
+        Ok((protocols, waiting, hosts))
+    }
+
+    /// Lets services and protocols begin. Returns for each service whether its topics are there.
+    pub(super) fn start(
+        &self,
+        hosts: Option<&Arc<Hosts>>,
+        site: &Arc<Site>,
+        node: &Node,
+        config: &Config,
+    ) -> BTreeMap<String, watch::Receiver<crate::Result<()>>> {
+        if let Some(hosts) = hosts {
+            // Threads that a pinned shard started would share its core.
+            let _ = (site.alarm(), site.io());
+            let ports = node.addresses.protocols.iter().map(SocketAddr::port).collect();
+            hosts.node.get_or_init(|| (Arc::clone(site), ports));
+            site.gates.iter().for_each(Gate::knock);
+        }
+        let create = |(name, (topic, _)): (&String, &(Topic, _))| {
+            let (outcome, seen) =
+                watch::channel(Err(Error::new(ErrorKind::NotAvailable, "the node is not ready yet")));
+            let (mut ready, create) = (
+                node.ready.clone(),
+                service::create(
+                    Arc::clone(site),
+                    service::replicated(topic.clone(), &config.cluster),
+                    outcome,
+                ),
+            );
+            site.spawn(async move {
+                if ready.wait_for(|ready| *ready).await.is_ok() {
+                    create.await;
+                }
+            });
+            (name.clone(), seen)
+        };
+        self.services.iter().map(create).collect()
     }
 }
 

@@ -1,11 +1,16 @@
 //! The embedding program's key-value space, which is replicated with the cluster's metadata.
 
+use std::collections::{BTreeMap, VecDeque};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures_util::Stream;
 
+use super::events::News;
 use super::site::Site;
-use crate::handle::{Error, Pending, Result};
+use crate::handle::{Error, Pending, Result, block_on, block_on_for};
 use crate::metadata::key_values::{KeyValues, StoreOp};
 use crate::metadata::request::{Reply, Request, Why};
 
@@ -38,6 +43,18 @@ impl Store {
     pub fn list(&self, prefix: impl AsRef<[u8]>) -> Pending<Vec<(Bytes, Bytes)>> {
         let prefix = owned(prefix);
         self.run(StoreOp::Barrier, move |store, _| store.list(&prefix))
+    }
+
+    /// Follows the keys that begin with `prefix` in this node's copy. The first changes are the pairs that are there now.
+    pub fn watch(&self, prefix: impl AsRef<[u8]>) -> Changes {
+        let mut images = self.0.images.clone();
+        images.mark_changed();
+        Changes {
+            prefix: owned(prefix),
+            news: News::new(images),
+            seen: BTreeMap::new(),
+            queue: VecDeque::new(),
+        }
     }
 
     /// Sets the value of `key`.
@@ -75,6 +92,68 @@ impl Store {
             let has_matched = commit(&site, op).await?;
             Ok(answer(&site.image().store, has_matched))
         })
+    }
+}
+
+/// The changes of some keys of a [`Store`]: each key with its new value, or `None` if it was deleted. A slow reader sees
+/// only the latest value of each.
+#[non_exhaustive]
+pub struct Changes {
+    prefix: Bytes,
+    news: News,
+    seen: BTreeMap<Bytes, Bytes>,
+    queue: VecDeque<(Bytes, Option<Bytes>)>,
+}
+
+impl Changes {
+    /// Returns the next change, as soon as there is one.
+    #[expect(clippy::should_implement_trait, reason = "an iterator could not be awaited")]
+    pub fn next(&mut self) -> Upcoming<'_, (Bytes, Option<Bytes>)> {
+        Upcoming(self)
+    }
+}
+
+impl Stream for Changes {
+    type Item = Result<(Bytes, Option<Bytes>)>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        while self.queue.is_empty() {
+            let Ok(image) = std::task::ready!(self.news.poll(cx)) else { return Poll::Ready(None) };
+            let Self { prefix, seen, queue, .. } = &mut *self;
+            let mut old = std::mem::replace(seen, image.store.list(prefix).into_iter().collect());
+            let changed = seen.iter().filter(|(key, value)| old.remove(*key).as_ref() != Some(value));
+            queue.extend(changed.map(|(key, value)| (key.clone(), Some(value.clone()))));
+            queue.extend(old.into_keys().map(|key| (key, None)));
+        }
+        Poll::Ready(self.queue.pop_front().map(Ok))
+    }
+}
+
+/// A future for the next item of a stream. Await it, or call [`Upcoming::wait`].
+#[must_use = "nothing is looked for before somebody waits"]
+#[non_exhaustive]
+pub struct Upcoming<'a, T>(&'a mut (dyn Stream<Item = Result<T>> + Send + Unpin));
+
+impl<T> Upcoming<'_, T> {
+    /// Blocks this thread until the item is there.
+    ///
+    /// # Errors
+    /// Fails if the engine has stopped.
+    pub fn wait(self) -> Result<T> {
+        block_on(self)
+    }
+
+    /// Blocks this thread until the item is there, or returns `None` after `time`.
+    pub fn wait_for(mut self, time: std::time::Duration) -> Option<Result<T>> {
+        block_on_for(&mut self, time)
+    }
+}
+
+impl<T> Future for Upcoming<'_, T> {
+    type Output = Result<T>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T>> {
+        Pin::new(&mut *self.0).poll_next(cx).map(|item| item.unwrap_or_else(|| Err(Error::stopped())))
     }
 }
 

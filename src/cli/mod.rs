@@ -31,6 +31,7 @@ mod patience;
 mod progress;
 mod rotation;
 mod serve;
+mod service;
 mod supervisor;
 #[cfg(test)]
 mod tests;
@@ -51,6 +52,7 @@ pub use self::group::args::{GroupArgs, GroupCommand, ResetArgs};
 pub use self::log_inspect::args::{InspectArgs, LogCommand};
 pub use self::partition::PartitionCommand;
 pub use self::serve::{Overrides, ServeArgs};
+pub use self::service::ServiceCommand;
 pub use self::supervisor::{Stop, Supervisor};
 pub use self::top::TopArgs;
 pub use self::topic::args::*;
@@ -97,6 +99,9 @@ pub enum Command {
     /// Show the progress of consumer groups, reset their offsets, or delete groups
     #[command(subcommand, after_help = group::args::HELP)]
     Group(GroupCommand),
+    /// Show the replicated services of an embedding program, take their snapshots, or skip a bad command
+    #[command(subcommand, after_help = service::HELP)]
+    Service(ServiceCommand),
     /// Create, list or delete users that log in with a password
     #[command(subcommand, after_help = user::HELP)]
     User(user::UserCommand),

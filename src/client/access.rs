@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs as _};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -51,9 +52,20 @@ impl Debug for Login {
 
 impl Access {
     /// Connects to `address`, and performs the TLS handshake if TLS is enabled. `timeout` limits each step.
+    #[cfg(feature = "cli")]
     pub fn open(&self, address: &str, timeout: Duration) -> Result<Box<dyn Transport>, Failure> {
+        self.open_shared(address, timeout).map(|(stream, _)| stream)
+    }
+
+    /// Like `open`, and also returns a second descriptor of the socket.
+    pub(super) fn open_shared(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<(Box<dyn Transport>, Option<OwnedFd>), Failure> {
         let stream = open(address, timeout)?;
-        if self.tls { self.encrypt(stream, address) } else { Ok(Box::new(stream)) }
+        let socket = stream.try_clone().ok().map(OwnedFd::from);
+        Ok((if self.tls { self.encrypt(stream, address)? } else { Box::new(stream) }, socket))
     }
 
     #[cfg(not(feature = "tls"))]

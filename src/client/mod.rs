@@ -1,12 +1,15 @@
-//! A blocking connection to a node. Short-lived CLI commands and the engine's own threads use it.
+//! The Kafka client of the commands and of the handles. A [`Client`] is a blocking connection to a node, and a
+//! [`line::Line`] keeps many requests in flight on one.
 //!
 //! Connecting, reading and writing all have a timeout. Responses have a size limit. Every error message tells the
 //! user what to do.
 
 mod access;
+pub mod line;
 mod login;
 
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +29,8 @@ const CLIENT_ID: &str = "highwater-cli";
 #[derive(Debug)]
 pub struct Client<S> {
     stream: S,
+    /// A second descriptor of the socket beneath `stream`, for a line to wait on.
+    socket: Option<OwnedFd>,
     /// The node's address, as shown in error messages.
     address: String,
     /// A hint about missing flags, such as `--tls`. It is added to the error if the node closes the connection.
@@ -40,7 +45,13 @@ impl Client<Box<dyn Transport>> {
     /// Connects to `address`, using the TLS settings and credentials in `access`. `timeout` applies to the connect
     /// and to each read or write.
     pub fn connect_one_with(address: &str, timeout: Duration, access: &Access) -> Result<Self, Failure> {
-        Self::start_with(access.open(address, timeout)?, address, access)
+        let (stream, socket) = access.open_shared(address, timeout)?;
+        Ok(Self::start_with(stream, address, access)?.on(socket))
+    }
+
+    /// Notes the socket beneath the stream.
+    pub fn on(self, socket: Option<OwnedFd>) -> Self {
+        Self { socket, ..self }
     }
 }
 
@@ -75,6 +86,7 @@ impl<S: Read + Write> Client<S> {
     fn new(stream: S, address: &str) -> Self {
         Self {
             stream,
+            socket: None,
             address: address.into(),
             advice: "",
             versions: Vec::new(),

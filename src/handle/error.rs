@@ -1,5 +1,6 @@
 //! The errors that the engine's public API returns.
 
+use highwater_shards::ids::NodeId;
 use highwater_shards::mail::PartitionError;
 
 use crate::error::{ExitStatus, Failure};
@@ -15,6 +16,7 @@ pub struct Error {
     kind: ErrorKind,
     outcome: Outcome,
     message: String,
+    leader: Option<NodeId>,
 }
 
 /// The kinds of errors that a program may want to tell apart.
@@ -43,6 +45,12 @@ pub enum ErrorKind {
     Overloaded,
     /// The host lacks something that the engine needs: a port, a core, memory or a permission.
     Environment,
+    /// The login is refused, or the ACLs do not allow the operation.
+    Denied,
+    /// A partition of a service has ended the caller's session, and with it the knowledge of which calls it has applied.
+    Evicted,
+    /// A partition of a service stands still until an operator acts. The message says how.
+    ServiceStopped,
 }
 
 /// Whether a failed write may have reached the log.
@@ -56,7 +64,7 @@ pub enum Outcome {
 
 impl Error {
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, outcome: Outcome::NotWritten, message: message.into() }
+        Self { kind, outcome: Outcome::NotWritten, message: message.into(), leader: None }
     }
 
     pub(crate) fn unknown(self) -> Self {
@@ -69,6 +77,23 @@ impl Error {
 
     pub(crate) fn no_topic(topic: &str) -> Self {
         Self::new(ErrorKind::Unknown, format!("there is no topic `{topic}`: create it first"))
+    }
+
+    #[cfg(feature = "node")]
+    pub(crate) fn denied(topic: &str) -> Self {
+        Self::new(
+            ErrorKind::Denied,
+            format!("no ACL allows this user that on `{topic}`; `highwater acl list` shows them"),
+        )
+    }
+
+    pub(crate) fn led_by(self, leader: Option<NodeId>) -> Self {
+        Self { leader, ..self }
+    }
+
+    /// Returns the node to ask instead, if the operation has failed because this node does not lead.
+    pub fn leader(&self) -> Option<NodeId> {
+        self.leader
     }
 
     pub(crate) fn deleted(topic: &str) -> Self {
@@ -104,6 +129,12 @@ impl Error {
     }
 }
 
+/// Turns an outcome into an item of a stream that ends with the engine.
+#[cfg(feature = "node")]
+pub(crate) fn until_stopped<T>(outcome: Result<T>) -> Option<Result<T>> {
+    Some(outcome).filter(|outcome| !matches!(outcome, Err(error) if error.kind == ErrorKind::Stopped))
+}
+
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
         let kind = match failure.status {
@@ -127,6 +158,7 @@ impl From<PartitionError> for Error {
             | E::OffsetNotAvailable => ErrorKind::NotAvailable,
             E::NotEnoughReplicas | E::NotEnoughReplicasAfterAppend => ErrorKind::NotEnoughReplicas,
             E::TimedOut => ErrorKind::TimedOut,
+            E::Denied => ErrorKind::Denied,
             E::Overloaded => ErrorKind::Overloaded,
             E::StorageFull => ErrorKind::StorageFull,
             E::StorageFailed | E::Damaged { .. } => ErrorKind::Damaged,

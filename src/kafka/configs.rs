@@ -336,7 +336,9 @@ fn delete_others(image: &Image, mut alter: AlterConfig) -> AlterConfig {
             // A tool that knows only Kafka's settings must not change how records are committed.
             .filter(|name| *name != "highwater.commit")
             .collect(),
-        ConfigResource::Topic(_) => topic_config::names().collect(),
+        ConfigResource::Topic(_) => {
+            topic_config::names().filter(|name| !name.starts_with(topic_config::SERVICE)).collect()
+        }
     };
     others.retain(|name| alter.changes.iter().all(|change| change.key != *name));
     alter

@@ -41,6 +41,7 @@ mod replicas;
 mod request;
 mod route;
 pub mod security;
+mod services;
 mod session;
 mod stats;
 #[cfg(test)]

@@ -17,7 +17,9 @@ use super::messages::offsets::{
 use super::request::Header;
 use super::route::check_epoch;
 use super::security::Operation;
+use highwater_metadata::services::Purpose;
 use highwater_metadata::topic_config::partition_config;
+use highwater_shards::ids::ConnId;
 
 /// Special timestamp values in ListOffsets. Each requests a position, such as the start or the end of the log.
 mod place {
@@ -176,6 +178,9 @@ impl Gather for DeleteRecordsRequest {
         // Records cannot be deleted if a topic is only compacted,
         // because it promises to keep the last record of every key.
         if !partition_config(at.topic, at.image, &at.kafka.config.topic_defaults).log.delete {
+            return Err(ErrorCode::PolicyViolation);
+        }
+        if Purpose::of(at.topic).is_some() && at.header.conn.listener() != ConnId::NODES {
             return Err(ErrorCode::PolicyViolation);
         }
         let before = match asked.offset {

@@ -16,11 +16,13 @@ use highwater_shards::transaction::Claim;
 
 use super::api::{ApiKey, PRODUCE_VERSION_MIN, begin_response};
 use super::errors::ErrorCode;
+use super::messages::produce::SERVICE_TAG;
 use super::request::{Header, Kafka};
 use super::route::{TopicKey, read_topic, route, topic_size_min};
 use super::security::{Operation, Resource};
+use super::services;
 use super::transactions::for_version;
-use super::wire::{DecodeError, Reader};
+use super::wire::{DecodeError, Reader, Wire as _};
 use highwater_metadata::slots::is_internal;
 
 /// The state of one Produce request, from its arrival to its response.
@@ -53,11 +55,20 @@ struct Partition {
     outcome: Outcome,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 enum Outcome {
     Waiting,
-    Appended { base_offset: i64, log_start: i64, log_append_ms: i64 },
-    Refused { code: ErrorCode, words: Option<PartitionError> },
+    /// The response of a service.
+    Called(Bytes),
+    Appended {
+        base_offset: i64,
+        log_start: i64,
+        log_append_ms: i64,
+    },
+    Refused {
+        code: ErrorCode,
+        words: Option<PartitionError>,
+    },
 }
 
 /// The fields of a Produce request that come before the topics and apply to all partitions.
@@ -98,9 +109,14 @@ impl Produce {
         };
         for _ in 0..topic_count {
             let (key, topic) = read_topic(r, v, by_id, image)?;
-            let topic = kafka.authorize_found(image, &header, Operation::Write, &key, topic);
+            let service = services::log_of(topic).filter(|_| terms.refusal.is_none());
+            let topic = match service {
+                Some(_) => topic,
+                None => kafka.authorize_found(image, &header, Operation::Write, &key, topic),
+            };
             // Only coordinators write to internal topics.
-            let is_internal = topic.is_ok_and(|topic| is_internal(&topic.name));
+            let is_internal =
+                topic.is_ok_and(|topic| is_internal(&topic.name) || services::is_closed(topic, &header));
             let topic = if is_internal { Err(ErrorCode::InvalidTopic) } else { topic };
             let partition_count = r.array_len(v, if v.flexible { 6 } else { 8 })?;
             request.partitions.reserve(partition_count);
@@ -110,6 +126,9 @@ impl Produce {
                 r.skip_tags(v)?;
                 let target = match (terms.refusal, topic, records) {
                     (Some(code), _, _) | (None, Err(code), _) => Err(code),
+                    (None, Ok(topic), request) if service.is_some() => {
+                        services::admit(kafka, image, &header, (topic, index), request.unwrap_or_default())
+                    }
                     (None, Ok(_), None) => Err(ErrorCode::InvalidRecord),
                     (None, Ok(_), Some(records)) if v.number < ZSTD_FROM && is_zstd(&records) => {
                         Err(ErrorCode::UnsupportedCompressionType)
@@ -118,15 +137,11 @@ impl Produce {
                         Err(ErrorCode::TransactionalIdAuthorizationFailed)
                     }
                     (None, Ok(topic), Some(records)) => {
-                        route(image, kafka.config.node, topic, index).map(|to| (to, records))
+                        route(image, kafka.config.node, topic, index).map(|to| (to, terms.append(records)))
                     }
                 };
                 let outcome = match target {
-                    Ok(((shard, partition), records)) => {
-                        let mut op = Op::Append { acks: terms.acks, deadline: terms.deadline, records };
-                        if let Some(claim) = &terms.claim {
-                            op = Op::InTransaction(claim.clone(), Box::new(op));
-                        }
+                    Ok(((shard, partition), op)) => {
                         cx.submit(shard, partition, header.token(request.partitions.len()), op);
                         request.waiting += 1;
                         Outcome::Waiting
@@ -145,11 +160,11 @@ impl Produce {
     }
 
     pub fn on_answer(&mut self, part: usize, answer: Answer) {
-        let Answer::Appended(result) = answer else { unreachable!("an append is answered with its outcome") };
         let partition = &mut self.partitions[part];
         assert!(matches!(partition.outcome, Outcome::Waiting), "an append is answered once");
-        partition.outcome = match result {
-            Ok(done) => {
+        partition.outcome = match answer {
+            Answer::Called(Ok(response)) => Outcome::Called(response),
+            Answer::Appended(Ok(done)) => {
                 self.throttle = self.throttle.max(done.throttle.min(THROTTLE_MAX));
                 Outcome::Appended {
                     base_offset: done.base_offset.wire(),
@@ -157,9 +172,10 @@ impl Produce {
                     log_append_ms: done.log_append_ms.unwrap_or(-1),
                 }
             }
-            Err(error) => {
+            Answer::Appended(Err(error)) | Answer::Called(Err(error)) => {
                 Outcome::Refused { code: for_version(&self.header, error.into()), words: Some(error) }
             }
+            _ => unreachable!("an append or a call is answered with its outcome"),
         };
         self.waiting -= 1;
     }
@@ -213,6 +229,7 @@ impl Produce {
                         (ErrorCode::None, base_offset, log_start, log_append_ms, None)
                     }
                     Outcome::Refused { code, words } => (code, -1, -1, -1, words),
+                    Outcome::Called(_) => (ErrorCode::None, -1, -1, -1, None),
                     Outcome::Waiting => unreachable!("the request is done"),
                 };
                 w.i32(partition.index);
@@ -229,7 +246,13 @@ impl Produce {
                     w.long_len(Some(0), v);
                     w.str(words.map(|error| error.to_string()).as_deref(), v);
                 }
-                w.no_tags(v);
+                match &partition.outcome {
+                    Outcome::Called(response) => {
+                        w.varint(1);
+                        w.tag(SERVICE_TAG, |w| response.encode(w, v));
+                    }
+                    _ => w.no_tags(v),
+                }
             }
             w.no_tags(v);
         }
@@ -250,6 +273,14 @@ fn is_zstd(records: &[u8]) -> bool {
 }
 
 impl Terms {
+    fn append(&self, records: Bytes) -> Op {
+        let op = Op::Append { acks: self.acks, deadline: self.deadline, records };
+        match &self.claim {
+            Some(claim) => Op::InTransaction(claim.clone(), Box::new(op)),
+            None => op,
+        }
+    }
+
     fn read(header: &Header, r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let v = header.v;
         let too_old = v.number < PRODUCE_VERSION_MIN;

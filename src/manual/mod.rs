@@ -10,3 +10,7 @@ struct Readme;
 #[cfg(all(doctest, feature = "node"))]
 #[doc = include_str!("../../docs/embed.md")]
 struct Embed;
+
+#[cfg(all(doctest, feature = "node"))]
+#[doc = include_str!("../../docs/services.md")]
+struct Services;

@@ -82,7 +82,8 @@ impl FeatureLevel {
     /// Nodes that support this level compare and repair their logs. At this level and above, the metadata log may hold
     /// a leader's request to pass its lead on.
     pub const REPAIR: Self = Self(6);
-    /// Nodes that support this level report a stalled disk. At this level and above, topics may commit by quorum.
+    /// Nodes that support this level report a stalled disk. At this level and above, topics may commit by quorum,
+    /// and belong to services.
     pub const QUORUM: Self = Self(7);
     /// The highest level that this release can read and write.
     pub const HIGHEST: Self = Self(7);

@@ -35,6 +35,8 @@ pub mod request;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod security;
 #[cfg_attr(not(internals), doc(hidden))]
+pub mod services;
+#[cfg_attr(not(internals), doc(hidden))]
 pub mod slots;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod snapshot;

@@ -131,7 +131,7 @@ pub fn boot_with(
     protocols: &[Protocol],
     executors: Option<Executors>,
 ) -> Result<Node, NodeError> {
-    if protocols.len() > PROTOCOLS_MAX {
+    if protocols.iter().filter(|protocol| protocol.address.is_some()).count() > PROTOCOLS_MAX {
         let why = format!(
             "a node serves at most {PROTOCOLS_MAX} protocols of the program, not {}",
             protocols.len()

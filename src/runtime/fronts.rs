@@ -12,7 +12,7 @@ use bytes::Bytes;
 use highwater_shards::front::{Act, Certified, ClientCertificate, Cx, Front, Throttles};
 use highwater_shards::handoff::Packed;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
-use highwater_shards::mail::{Answer, Token};
+use highwater_shards::mail::{Answer, ReplyTo, Token};
 use highwater_shards::stats::{FrontStats, LoginStats};
 use highwater_shards::time::Instant;
 
@@ -20,12 +20,17 @@ use crate::kafka::{Kafka, Session as KafkaSession};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 
+/// Set in the tokens of the services' host, which shares the shard's in-process session with the residents'.
+pub(crate) const SERVICES_TOKEN: u64 = 1 << 62;
+
 /// A custom wire protocol that an application serves alongside Kafka when it uses Highwater as a library.
 #[derive(Clone)]
 pub struct Protocol {
     /// The listen address, or `None` for an in-process protocol, whose only client is the embedding program.
     pub address: Option<SocketAddr>,
     make: Arc<dyn Fn(ShardId) -> Box<dyn Own> + Send + Sync>,
+    /// Whether it is known not to count on partitions staying on their cores.
+    pub(crate) is_movable: bool,
 }
 
 impl fmt::Debug for Protocol {
@@ -42,7 +47,11 @@ impl Protocol {
         F: Front<View = Arc<Image>, Request = Request, Reply = Reply>,
     {
         let make = move |shard| Box::new(Held { front: make(shard), acts: Vec::new() }) as Box<dyn Own>;
-        Self { address, make: Arc::new(make) }
+        Self { address, make: Arc::new(make), is_movable: false }
+    }
+
+    pub(crate) fn movable(self) -> Self {
+        Self { is_movable: true, ..self }
     }
 }
 
@@ -51,11 +60,15 @@ impl Protocol {
 trait Own {
     fn is_raw(&self) -> bool;
     fn has_tls(&self) -> bool;
-    fn on_certificate(
+    fn pushes(&self) -> bool;
+    fn on_certified(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, certified: &Certified);
+    fn on_call(
         &mut self,
         cx: &mut Cx<'_, Fronts>,
         session: &mut dyn Any,
-        certificate: &ClientCertificate,
+        from: ReplyTo,
+        partition: PartitionId,
+        request: Bytes,
     );
     fn on_view(&mut self, now: Instant, view: &Arc<Image>);
     fn on_lease(&mut self, until: Instant);
@@ -90,13 +103,25 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
         self.front.has_tls(0)
     }
 
-    fn on_certificate(
+    fn pushes(&self) -> bool {
+        self.front.pushes(0)
+    }
+
+    fn on_certified(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, certified: &Certified) {
+        call(cx, &mut self.acts, |cx| self.front.on_certified(cx, session_of::<F>(session), certified));
+    }
+
+    fn on_call(
         &mut self,
         cx: &mut Cx<'_, Fronts>,
         session: &mut dyn Any,
-        certificate: &ClientCertificate,
+        from: ReplyTo,
+        partition: PartitionId,
+        request: Bytes,
     ) {
-        call(cx, &mut self.acts, |cx| self.front.on_certificate(cx, session_of::<F>(session), certificate));
+        call(cx, &mut self.acts, |cx| {
+            self.front.on_call(cx, session_of::<F>(session), from, partition, request)
+        });
     }
 
     fn on_view(&mut self, now: Instant, view: &Arc<Image>) {
@@ -149,6 +174,90 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
     }
 }
 
+/// The hosts of residents and of services in one session.
+struct Both([Box<dyn Own>; 2]);
+
+impl Both {
+    fn owner(&mut self, token: Token) -> &mut dyn Own {
+        &mut *self.0[usize::from(token.0 & SERVICES_TOKEN != 0)]
+    }
+}
+
+// Both hosts have the session `()`.
+impl Own for Both {
+    fn is_raw(&self) -> bool {
+        false
+    }
+
+    fn has_tls(&self) -> bool {
+        false
+    }
+
+    fn pushes(&self) -> bool {
+        false
+    }
+
+    fn on_certified(&mut self, _: &mut Cx<'_, Fronts>, _: &mut dyn Any, _: &Certified) {}
+
+    fn on_call(
+        &mut self,
+        cx: &mut Cx<'_, Fronts>,
+        session: &mut dyn Any,
+        from: ReplyTo,
+        partition: PartitionId,
+        request: Bytes,
+    ) {
+        self.0[1].on_call(cx, session, from, partition, request);
+    }
+
+    fn on_view(&mut self, now: Instant, view: &Arc<Image>) {
+        self.0.iter_mut().for_each(|own| own.on_view(now, view));
+    }
+
+    fn on_lease(&mut self, until: Instant) {
+        self.0.iter_mut().for_each(|own| own.on_lease(until));
+    }
+
+    fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId) {
+        self.0.iter_mut().for_each(|own| own.on_moved(partition, from, to));
+    }
+
+    fn is_handing_over(&self) -> bool {
+        self.0.iter().any(|own| own.is_handing_over())
+    }
+
+    fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any> {
+        self.0[0].open(cx, peer);
+        self.0[1].open(cx, peer)
+    }
+
+    fn on_frame(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes) {
+        self.0.iter_mut().for_each(|own| own.on_frame(cx, session, frame.clone()));
+    }
+
+    fn on_answer(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, answer: Answer) {
+        self.owner(token).on_answer(cx, session, token, answer);
+    }
+
+    fn on_reply(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, reply: Reply) {
+        self.owner(token).on_reply(cx, session, token, reply);
+    }
+
+    fn on_timeout(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token) {
+        self.owner(token).on_timeout(cx, session, token);
+    }
+
+    fn on_hang_up(&mut self, _: &mut Cx<'_, Fronts>, _: &mut dyn Any, _: Vec<Bytes>) {}
+
+    fn on_closed(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any) {
+        self.0.iter_mut().for_each(|own| own.on_closed(cx, session));
+    }
+
+    fn in_flight(&self, _: &dyn Any) -> usize {
+        0
+    }
+}
+
 /// Runs the callback with `cx` converted to the context type of the protocol handler `F`. Actions that the callback
 /// requests are buffered in `acts`, and then moved to `cx`.
 fn call<F, T>(cx: &mut Cx<'_, Fronts>, acts: &mut Vec<Act<F>>, call: impl FnOnce(&mut Cx<'_, F>) -> T) -> T
@@ -189,7 +298,11 @@ impl Fronts {
     ///   protocols, in order.
     pub fn new(kafka: Kafka, kafka_listeners: u8, own: &[Protocol], shard: ShardId) -> Self {
         let inside = own.iter().position(|protocol| protocol.address.is_none());
-        let own = own.iter().map(|protocol| (protocol.make)(shard)).collect();
+        let mut own: Vec<_> = own.iter().map(|protocol| (protocol.make)(shard)).collect();
+        if let Some(at) = inside.filter(|at| own.len() == at + 2) {
+            let (services, residents) = (own.remove(at + 1), own.remove(at));
+            own.push(Box::new(Both([residents, services])));
+        }
         Self { kafka, kafka_acts: Vec::new(), kafka_listeners, own, inside }
     }
 }
@@ -300,6 +413,23 @@ impl Front for Fronts {
         self.own.iter().any(|own| own.is_handing_over())
     }
 
+    fn on_call(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut Session,
+        from: ReplyTo,
+        partition: PartitionId,
+        request: Bytes,
+    ) {
+        let Session::Own(own, session) = session else { unreachable!("calls go to the session inside") };
+        self.own[*own].on_call(cx, &mut **session, from, partition, request);
+    }
+
+    fn pushes(&self, listener: u8) -> bool {
+        let own = listener.checked_sub(self.kafka_listeners).and_then(|own| self.own.get(usize::from(own)));
+        own.is_some_and(|own| own.pushes())
+    }
+
     fn may_move(&self, conn: ConnId, session: &Session) -> bool {
         matches!(session, Session::Kafka(session) if self.kafka.may_move(conn, session))
     }
@@ -338,9 +468,7 @@ impl Front for Fronts {
             Session::Kafka(session) => {
                 call(cx, &mut self.kafka_acts, |cx| self.kafka.on_certified(cx, session, certified));
             }
-            Session::Own(own, session) => {
-                self.own[*own].on_certificate(cx, &mut **session, &certified.certificate)
-            }
+            Session::Own(own, session) => self.own[*own].on_certified(cx, &mut **session, certified),
         }
     }
 

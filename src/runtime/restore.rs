@@ -24,6 +24,7 @@ use crate::metadata::request::{
 };
 use crate::metadata::security::SecurityChange;
 use crate::metadata::security::acl::{AclFilter, Permission};
+use crate::metadata::services::Purpose;
 use crate::metadata::slots::is_internal;
 use crate::text;
 
@@ -98,7 +99,7 @@ fn missing(backup: &Image, now: &Image, differences: &mut Vec<String>) -> Vec<It
     for (key, value) in
         backup.cluster_config.iter().filter(|(key, value)| now.cluster_config.get(*key) != Some(value))
     {
-        if now.topics().any(|topic| !is_internal(&topic.name)) {
+        if now.topics().any(|topic| !is_internal(&topic.name) && Purpose::of(topic).is_none()) {
             differences.push(format!(
                 "the cluster has topics, so it did not get the backup's default {key}={value}"
             ));
@@ -132,7 +133,8 @@ fn missing(backup: &Image, now: &Image, differences: &mut Vec<String>) -> Vec<It
         let changes = vec![QuotaChange { entity: entity.clone(), rates }];
         add("quota", &format!("{entity:?}"), vec![Request::AlterQuotas { changes, validate_only: false }]);
     }
-    for topic in backup.topics().filter(|topic| !is_internal(&topic.name)) {
+    // A service makes its own topics, and what it skipped in an old log means nothing in a new one.
+    for topic in backup.topics().filter(|topic| !is_internal(&topic.name) && Purpose::of(topic).is_none()) {
         differences.extend(now.topic(&topic.name).into_iter().flat_map(|found| compare(topic, found)));
         let has = now.topic(&topic.name).map_or(0, |topic| topic.partitions.len());
         if has < topic.partitions.len() {

@@ -47,7 +47,8 @@ pub(super) fn shard_setups(
     );
     let homes = Arc::new(Homes::new(image.local_shards().collect(), arrivals.iter().cloned().collect()));
     // A program's own code on the cores may count on partitions staying where they are.
-    let moves_partitions = count > 1 && config.cores.balance.unwrap_or(protocols.is_empty());
+    let moves_partitions =
+        count > 1 && config.cores.balance.unwrap_or(protocols.iter().all(|protocol| protocol.is_movable));
     let moves_clients = count > 1 && config.cores.balance != Some(false);
     let kafka = &config.kafka;
     let bounded = |bytes: u64| u32::try_from(bytes).unwrap_or(u32::MAX);

@@ -1,5 +1,6 @@
-//! Tests two example programs that embed the engine:
+//! Tests the example programs that embed the engine:
 //!
+//! - `exchange`, an order book as a service with a protocol of its own
 //! - `hello`, the first program in the README
 //! - `broker`, a message service that runs as three processes, each of which embeds one node
 
@@ -69,4 +70,33 @@ fn the_program_of_the_readme_runs_twice() {
         let said = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && said.contains(&format!("offset {run}\nSome(")), "{output:?}");
     }
+}
+
+#[test]
+fn the_exchange_pushes_and_emits_its_fills() {
+    let (binary, home, orders) =
+        (example("exchange"), Home::new("exchange"), format!("127.0.0.1:{}", free_ports(1)));
+    let file = home.root.join("exchange.yaml");
+    let keys = format!(
+        "storage: {{data_dir: {:?}}}\ncluster: {{client_addr: \"{}\"}}\nadmin: {{addr: none}}",
+        home.data, home.client
+    );
+    std::fs::write(&file, format!("profile: dev\n{keys}")).unwrap();
+    let mut node = Broker(
+        Command::new(&binary).args(["serve", &orders]).arg(&file).stdout(Stdio::piped()).spawn().unwrap(),
+    );
+    assert!(std::io::BufRead::lines(std::io::BufReader::new(node.0.stdout.take().unwrap())).next().is_some());
+    let trade = |order: &str| {
+        let output = Command::new(&binary).args(["trade", &orders]).args(order.split(' ')).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    assert!(!trade("1 S ACME 102 10").contains("filled") && !trade("3 S ACME 101 1").contains("filled"));
+    let fills = ["ACME 1 at 101 buyer 2 seller 3", "ACME 3 at 102 buyer 2 seller 1"];
+    let pushed = trade("2 B ACME 105 4");
+    assert_eq!(Vec::from_iter(pushed.lines().filter_map(|line| line.strip_prefix("filled: "))), fills);
+    let remote = highwater::Remote::connect(&home.client.to_string()).unwrap();
+    let emitted =
+        remote.consumer("fills").from(highwater::Start::Earliest).open().unwrap().next().wait().unwrap();
+    assert!(emitted.iter().map(|record| record.value().unwrap()).eq(fills.map(str::as_bytes)));
 }

@@ -49,6 +49,7 @@ mod replication;
 mod restart;
 mod restore;
 mod rust_client;
+mod services;
 mod shards;
 mod start;
 mod tls;

@@ -261,7 +261,7 @@ impl Front for SimFront {
                 }
                 Err(e) => refusal(correlation, LOCATE, e),
             },
-            Answer::EpochEnd(_) | Answer::Deleted(_) | Answer::Producers(_) => return,
+            Answer::EpochEnd(_) | Answer::Deleted(_) | Answer::Producers(_) | Answer::Called(_) => return,
         };
         session.slots[at].state = State::Ready(reply);
         session.flush(cx);

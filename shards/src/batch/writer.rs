@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes};
 
 use super::rebuild::set_crc;
 use super::record::{put_varint, varint_bytes};
-use super::{Attributes, BatchProducer, HEADER_BYTES, MAGIC, PREFIX_BYTES};
+use super::{Attributes, BatchProducer, Compression, HEADER_BYTES, MAGIC, PREFIX_BYTES};
 
 /// A batch under construction. Like a producer's batch, it will have base offset 0 and leader epoch -1.
 #[derive(Clone, Debug)]
@@ -123,6 +123,20 @@ impl BatchWriter {
         h.put_i32(count);
         set_crc(&mut self.bytes);
         self.bytes.into()
+    }
+
+    /// Like [`Self::finish`], but compresses the records if this build has the codec and that makes them smaller.
+    #[doc(hidden)]
+    pub fn finish_with(mut self, codec: Compression, producer: Option<BatchProducer>) -> Bytes {
+        let mut packed = Vec::new();
+        if codec == Compression::None
+            || super::codec::compress(codec, self.body(), &mut packed).is_err()
+            || packed.len() >= self.body().len()
+        {
+            return self.finish(Attributes::default(), producer);
+        }
+        self.set_body(self.records, &packed);
+        self.finish(Attributes(codec as u16), producer)
     }
 
     /// Sets the batch's base and max timestamps, which are otherwise derived from the records.

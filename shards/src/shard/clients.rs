@@ -289,6 +289,15 @@ impl<F: Front> Shard<F> {
         }
     }
 
+    pub(super) fn on_call(&mut self, from: ReplyTo, partition: PartitionId, request: Bytes) {
+        if self.clients.by_id.get(&ConnId::INSIDE).is_none_or(|inside| inside.session.is_none()) {
+            return self.replicas.answer(from, Answer::Called(Err(PartitionError::NotOwned)));
+        }
+        self.with_session(ConnId::INSIDE, |front, cx, session| {
+            front.on_call(cx, session, from, partition, request)
+        });
+    }
+
     fn with_session(&mut self, conn: ConnId, call: impl FnOnce(&mut F, &mut Cx<'_, F>, &mut F::Session)) {
         let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
         let (Some(session), Some(view)) = (&mut client.session, &self.view) else { return };
@@ -308,6 +317,7 @@ impl<F: Front> Shard<F> {
                 Act::Send { parts } => self.send(conn, parts),
                 Act::SetTimer { token, at } => self.timers.set(Timer::Session(conn, token), at),
                 Act::CancelTimer { token } => self.timers.cancel(Timer::Session(conn, token)),
+                Act::Answer { to, answer } => self.replicas.answer(to, answer),
                 Act::Close { reason } => self.close(conn, reason),
                 Act::LimitFrames { bytes_max } => {
                     self.outputs.push_back(Output::LimitFrames { conn, bytes_max })
@@ -330,6 +340,14 @@ impl<F: Front> Shard<F> {
 
     fn send(&mut self, conn: ConnId, parts: Vec<Bytes>) {
         let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
+        let share = if self.clients.unsent_bytes > self.memory.answers_bytes_max { 0 } else { 2 };
+        if client.unsent_bytes > share * self.config.unsent_bytes_max.min(usize::MAX / 2)
+            && self.front.pushes(conn.listener())
+            && !std::mem::replace(&mut client.closing, true)
+        {
+            client.waiting.clear();
+            self.outputs.push_back(Output::Close { conn, flush: false, reason: CloseReason::Idle });
+        }
         if !client.closing {
             let bytes = parts.iter().map(Bytes::len).sum::<usize>();
             client.unsent_bytes += bytes;

@@ -406,6 +406,9 @@ impl<F: Front> Shard<F> {
     }
 
     fn run_here(&mut self, to: ReplyTo, partition: PartitionId, op: Op) {
+        if let Op::Call(request) = op {
+            return self.on_call(to, partition, request);
+        }
         // The control core relies on the order of its appends and reads, so they never queue.
         if let Some(op) = self.replicas.verify(to, partition, op)
             && let Some(op) =

@@ -1,18 +1,21 @@
-//! The background thread of one group member. It sends heartbeats to the coordinator, handles assigned and revoked
+//! The background task of one group member. It sends heartbeats to the coordinator, handles assigned and revoked
 //! partitions, and commits offsets.
 
-#![expect(clippy::disallowed_methods, reason = "driver: a thread that reads the clock")]
-
 use std::collections::BTreeMap;
-use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, Ordering};
+use std::time::Duration;
 
-use tokio::sync::{mpsc as events, oneshot};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::membership::{Membership, Step};
 use crate::api::site::Site;
-use crate::error::Failure;
+use crate::client::ANSWER_GRACE;
+use crate::client::line::{Line, Unanswered};
 use crate::handle::{Error, ErrorKind, Result};
+use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::consumer_heartbeat::{ConsumerGroupHeartbeatRequest, TopicPartitions};
 use crate::kafka::messages::coordinator::FindCoordinatorRequest;
@@ -20,7 +23,6 @@ use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
     OffsetFetchRequestGroup, OffsetFetchRequestTopics,
 };
-use crate::runtime::NodeClient;
 
 /// Lower bound of the request timeout. `TIMEOUT` is the upper bound.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -35,7 +37,7 @@ const REBALANCE_MAX: Duration = Duration::from_secs(300);
 /// The special member epoch that a member sends in a heartbeat to leave the group.
 const LEAVES: i32 = -1;
 
-/// A command from the group handle to the member thread.
+/// A command from the group handle to the member task.
 pub(super) enum Order {
     /// The program has released the revoked partitions.
     GaveUp,
@@ -47,7 +49,7 @@ pub(super) enum Order {
     Leave(oneshot::Sender<Result<()>>),
 }
 
-/// A notification from the member thread to the group handle.
+/// A notification from the member task to the group handle.
 pub(super) enum News {
     /// Newly assigned partitions, as `(partition, last committed offset)` pairs.
     Take(Vec<(u32, Option<u64>)>),
@@ -62,9 +64,10 @@ pub(super) struct Member {
     pub group: String,
     pub topic: String,
     pub id: String,
-    pub news: events::UnboundedSender<News>,
+    pub news: mpsc::UnboundedSender<News>,
     membership: Membership,
-    coordinator: Option<NodeClient>,
+    coordinator: Option<Line>,
+    pub epoch: Arc<AtomicI32>,
     /// Timeout of requests to the coordinator: twice the heartbeat interval, within fixed bounds. A short timeout lets
     /// the member find the new coordinator after a failover, before its session expires.
     timeout: Duration,
@@ -88,9 +91,9 @@ enum Refused {
     Final(Error),
 }
 
-impl From<Failure> for Refused {
-    fn from(failure: Failure) -> Self {
-        tracing::debug!("{}", failure.message);
+impl From<Unanswered> for Refused {
+    fn from(why: Unanswered) -> Self {
+        tracing::debug!("{}", why.failure.message);
         Self::Elsewhere
     }
 }
@@ -117,7 +120,7 @@ impl Member {
         group: &str,
         topic: &str,
         id: String,
-        news: events::UnboundedSender<News>,
+        news: mpsc::UnboundedSender<News>,
     ) -> Self {
         Self {
             site: Arc::clone(site),
@@ -127,6 +130,7 @@ impl Member {
             news,
             membership: Membership::default(),
             coordinator: None,
+            epoch: Arc::default(),
             timeout: TIMEOUT,
             due: Instant::now(),
             commits: BTreeMap::new(),
@@ -135,32 +139,34 @@ impl Member {
     }
 
     /// Keeps the member in its group until the program leaves the group, drops the group handle, or stops the engine.
-    pub fn run(mut self, orders: &mpsc::Receiver<Order>) {
+    pub async fn run(mut self, mut orders: mpsc::UnboundedReceiver<Order>) {
         let left = loop {
             if self.site.has_stopped() {
                 return;
             }
-            match orders.recv_timeout(self.due.saturating_duration_since(Instant::now())) {
-                Ok(order) => {
-                    let others = orders.try_iter();
+            match timeout_at(self.due, orders.recv()).await {
+                Ok(Some(order)) => {
+                    let others = std::iter::from_fn(|| orders.try_recv().ok());
                     if let Some(left) =
                         std::iter::once(order).chain(others).find_map(|order| self.on_order(order))
                     {
                         break Some(left);
                     }
                 }
-                Err(mpsc::RecvTimeoutError::Timeout) => {}
-                Err(mpsc::RecvTimeoutError::Disconnected) => break None,
+                Err(_) => {}
+                Ok(None) => break None,
             }
-            self.commit();
+            self.commit().await;
             if self.membership.is_news || self.due <= Instant::now() {
-                self.speak();
+                self.speak().await;
             }
         };
-        self.commit();
+        self.commit().await;
         self.membership.epoch = LEAVES;
-        let told =
-            self.heartbeat().map_err(|_| Error::new(ErrorKind::NotAvailable, "no coordinator is reached"));
+        let told = self
+            .heartbeat()
+            .await
+            .map_err(|_| Error::new(ErrorKind::NotAvailable, "no coordinator is reached"));
         if let Some(left) = left {
             // Nobody may be waiting.
             let _ = left.send(told);
@@ -191,9 +197,9 @@ impl Member {
         None
     }
 
-    fn speak(&mut self) {
-        match self.heartbeat() {
-            Ok(()) => self.reconcile(),
+    async fn speak(&mut self) {
+        match self.heartbeat().await {
+            Ok(()) => self.reconcile().await,
             Err(Refused::Elsewhere | Refused::Behind) => self.look_again(),
             Err(Refused::Gone) => self.lose_all(),
             Err(Refused::Final(error)) => {
@@ -223,11 +229,11 @@ impl Member {
     }
 
     /// Notifies the program of assigned or revoked partitions.
-    fn reconcile(&mut self) {
+    async fn reconcile(&mut self) {
         match self.membership.next() {
             Some(Step::GiveUp(partitions)) => self.tell(News::GiveUp(partitions)),
             Some(Step::Take(partitions)) => loop {
-                match self.committed(&partitions) {
+                match self.committed(&partitions).await {
                     Ok(offsets) => return self.tell(News::Take(offsets)),
                     Err(_) if self.site.has_stopped() => return,
                     Err(Refused::Gone) => return self.lose_all(),
@@ -239,7 +245,7 @@ impl Member {
                     Err(Refused::Final(error)) => return self.tell(News::Failed(error)),
                     Err(Refused::Elsewhere) => {
                         self.coordinator = None;
-                        std::thread::sleep(RETRY);
+                        sleep(RETRY).await;
                     }
                 }
             },
@@ -247,22 +253,26 @@ impl Member {
         }
     }
 
-    fn coordinator(&mut self) -> Result<&mut NodeClient, Refused> {
-        if self.coordinator.is_none() {
-            let Some(slot) = self.site.image().slot_of_group(&self.group) else {
+    async fn call<C: Call<Response: Send> + Send + 'static>(
+        &mut self,
+        versions: RangeInclusive<i16>,
+        request: C,
+    ) -> Result<C::Response, Refused> {
+        let line = match (&mut self.coordinator, self.site.image().slot_of_group(&self.group)) {
+            (Some(line), _) => line,
+            (none, Some(slot)) => none.insert(self.site.line(slot.coordinator.ok_or(Refused::Elsewhere)?)),
+            (_, None) => {
                 // This request creates the offsets topic. Version 3 is the last that asks for one group.
                 let asked =
                     FindCoordinatorRequest { key: self.group.clone(), ..FindCoordinatorRequest::default() };
-                self.site.connect(self.site.node, TIMEOUT)?.call_up_to(1, 3, &asked)?;
+                self.site.line(self.site.node).call(1..=3, TIMEOUT, asked).await?;
                 return Err(Refused::Elsewhere);
-            };
-            self.coordinator =
-                Some(self.site.connect(slot.coordinator.ok_or(Refused::Elsewhere)?, self.timeout)?);
-        }
-        self.coordinator.as_mut().ok_or(Refused::Elsewhere)
+            }
+        };
+        Ok(line.call(versions, self.timeout + ANSWER_GRACE, request).await?)
     }
 
-    fn heartbeat(&mut self) -> Result<(), Refused> {
+    async fn heartbeat(&mut self) -> Result<(), Refused> {
         let image = self.site.image();
         let topic = image.topic(&self.topic).map(|topic| topic.id);
         let epoch = self.membership.epoch;
@@ -282,17 +292,14 @@ impl Member {
             topic_partitions: owned,
             ..ConsumerGroupHeartbeatRequest::default()
         };
-        let answer = self.coordinator()?.call(0, &request)?;
+        let answer = self.call(0..=i16::MAX, request).await?;
         check(answer.error_code, answer.error_message.as_deref())?;
         self.membership.is_news = false;
         let pause =
             Duration::from_millis(u64::try_from(answer.heartbeat_interval_ms).unwrap_or_default().max(10));
         self.due = Instant::now() + pause;
-        let timeout = (2 * pause).clamp(TIMEOUT_MIN, TIMEOUT);
-        if std::mem::replace(&mut self.timeout, timeout) != timeout {
-            // A connection keeps the timeout with which it was opened.
-            self.coordinator = None;
-        }
+        self.timeout = (2 * pause).clamp(TIMEOUT_MIN, TIMEOUT);
+        self.epoch.store(answer.member_epoch, Ordering::SeqCst);
         let target = answer.assignment.map(|assignment| {
             let own = assignment.topic_partitions.iter().filter(|of| Some(of.topic_id) == topic);
             own.flat_map(|of| &of.partitions).filter_map(|p| u32::try_from(*p).ok()).collect()
@@ -304,7 +311,7 @@ impl Member {
     }
 
     /// Returns the committed offset of each of these partitions.
-    fn committed(&mut self, partitions: &[u32]) -> Result<Vec<(u32, Option<u64>)>, Refused> {
+    async fn committed(&mut self, partitions: &[u32]) -> Result<Vec<(u32, Option<u64>)>, Refused> {
         let indexes = partitions.iter().filter_map(|p| i32::try_from(*p).ok()).collect();
         let topic = OffsetFetchRequestTopics { name: self.topic.clone(), partition_indexes: indexes };
         let group = OffsetFetchRequestGroup {
@@ -316,7 +323,7 @@ impl Member {
         let request =
             OffsetFetchRequest { groups: vec![group], require_stable: true, ..OffsetFetchRequest::default() };
         // The first version that asks for several groups, and the last one that names topics.
-        let answer = self.coordinator()?.call_up_to(8, 9, &request)?;
+        let answer = self.call(8..=9, request).await?;
         let group = answer.groups.first().ok_or(Refused::Elsewhere)?;
         check(group.error_code, None)?;
         let told: Vec<_> = group.topics.iter().flat_map(|topic| &topic.partitions).collect();
@@ -332,13 +339,13 @@ impl Member {
     }
 
     /// Commits all pending offsets in one request.
-    fn commit(&mut self) {
+    async fn commit(&mut self) {
         if self.waiting.is_empty() {
             return;
         }
         let until = Instant::now() + COMMIT_MAX;
         let outcome = loop {
-            match self.try_commit() {
+            match self.try_commit().await {
                 Ok(()) => break Ok(()),
                 Err(Refused::Final(error)) => break Err(error),
                 Err(Refused::Gone) => {
@@ -350,10 +357,10 @@ impl Member {
                     break Err(Error::new(ErrorKind::TimedOut, "no coordinator is reached").unknown());
                 }
                 // If this fails, the next try says why.
-                Err(Refused::Behind) => _ = self.heartbeat(),
+                Err(Refused::Behind) => _ = self.heartbeat().await,
                 Err(Refused::Elsewhere) => {
                     self.coordinator = None;
-                    std::thread::sleep(RETRY);
+                    sleep(RETRY).await;
                 }
             }
         };
@@ -364,7 +371,7 @@ impl Member {
         }
     }
 
-    fn try_commit(&mut self) -> Result<(), Refused> {
+    async fn try_commit(&mut self) -> Result<(), Refused> {
         let partition = |(partition, offset): (&u32, &u64)| OffsetCommitRequestPartition {
             partition_index: i32::try_from(*partition).unwrap_or(i32::MAX),
             committed_offset: i64::try_from(*offset).unwrap_or(i64::MAX),
@@ -382,7 +389,7 @@ impl Member {
             ..OffsetCommitRequest::default()
         };
         // The last version that names topics.
-        let answer = self.coordinator()?.call_up_to(8, 9, &request)?;
+        let answer = self.call(8..=9, request).await?;
         answer
             .topics
             .iter()

@@ -4,18 +4,20 @@ mod member;
 mod membership;
 
 use std::fmt;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::sync::{mpsc as events, oneshot};
+use futures_util::Stream;
+use tokio::sync::{mpsc, oneshot};
 
 use self::member::{Member, News, Order};
 use super::consumer::{Consumer, ConsumerBuilder, Start};
 use super::record::{Readers, Records};
 use super::site::Site;
 use crate::entropy::entropy;
-use crate::handle::{Error, ErrorKind, Pending, Result, block_on, block_on_for};
+use crate::handle::{Error, ErrorKind, Pending, Result, block_on, block_on_for, until_stopped};
 use crate::metadata::cluster_id::ClusterId;
 
 /// A builder for joining a [`Group`].
@@ -46,7 +48,7 @@ impl GroupBuilder {
     /// Joins the group. The new member's first event is [`GroupEvent::Assigned`].
     ///
     /// # Errors
-    /// When there is no such topic, or the member's thread cannot be started.
+    /// When there is no such topic.
     pub fn join(self) -> Result<Group> {
         let builder = ConsumerBuilder::new(&self.site, &self.topic);
         let first_starts = match self.start {
@@ -58,15 +60,23 @@ impl GroupBuilder {
         let failed =
             |why: String| Error::new(ErrorKind::Invalid, format!("cannot join `{}`: {why}", self.group));
         let id = entropy().map_err(|error| failed(error.to_string()))?;
-        let (tell, news) = events::unbounded_channel();
-        let (orders, inbox) = mpsc::channel();
+        let (tell, news) = mpsc::unbounded_channel();
+        let (orders, inbox) = mpsc::unbounded_channel();
         let id = ClusterId(u128::from_ne_bytes(id)).to_string();
-        let member = Member::new(&self.site, &self.group, &self.topic, id, tell);
-        std::thread::Builder::new()
-            .name("engine-member".into())
-            .spawn(move || member.run(&inbox))
-            .map_err(|error| failed(error.to_string()))?;
-        Ok(Group { consumer, readers, orders, news, start: self.start, first_starts, gives_up: false })
+        let member = Member::new(&self.site, &self.group, &self.topic, id.clone(), tell);
+        let (member_id, epoch) = (id, Arc::clone(&member.epoch));
+        self.site.spawn(member.run(inbox));
+        Ok(Group {
+            consumer,
+            readers,
+            member_id,
+            epoch,
+            orders,
+            news,
+            start: self.start,
+            first_starts,
+            gives_up: false,
+        })
     }
 }
 
@@ -91,8 +101,11 @@ pub enum GroupEvent {
 pub struct Group {
     consumer: Consumer,
     readers: Readers,
-    orders: mpsc::Sender<Order>,
-    news: events::UnboundedReceiver<News>,
+    member_id: String,
+    /// The member epoch that the coordinator has told last.
+    epoch: Arc<AtomicI32>,
+    orders: mpsc::UnboundedSender<Order>,
+    news: mpsc::UnboundedReceiver<News>,
     start: Start,
     /// The positions that replace `start` in the first assignment, by partition.
     first_starts: Vec<Start>,
@@ -110,10 +123,7 @@ impl Group {
     /// Returns the next event: records, or a change of this member's assignment.
     #[expect(clippy::should_implement_trait, reason = "an iterator could not be awaited")]
     pub fn next(&mut self) -> NextEvent<'_> {
-        if std::mem::take(&mut self.gives_up) {
-            // Without its thread there are no further events.
-            let _ = self.orders.send(Order::GaveUp);
-        }
+        self.release();
         NextEvent(self)
     }
 
@@ -122,20 +132,57 @@ impl Group {
     ///
     /// The commit fails unless a member of this group has read the records from this topic.
     pub fn commit(&self, processed: &Records) -> Pending<()> {
+        match self.check_read(processed) {
+            Ok(()) => self.commit_offset(processed.partition(), processed.next_offset()),
+            Err(error) => Pending::ready(Err(error)),
+        }
+    }
+
+    /// Commits `next` as the offset at which a partition of this member is read on.
+    pub fn commit_offset(&self, partition: u32, next: u64) -> Pending<()> {
+        // Commits name their topic, so a new topic of that name would get the old one's offset.
+        if let Err(deleted) = self.consumer.roads.check_topic() {
+            return Pending::ready(Err(deleted));
+        }
+        self.order(|done| Order::Commit { partition, offset: next, done })
+    }
+
+    /// Moves the read position of one of this member's partitions. The committed offset stays.
+    ///
+    /// # Errors
+    /// When the member does not have the partition.
+    pub fn seek(&mut self, partition: u32, to: Start) -> Result<()> {
+        if !self.consumer.reads(partition) {
+            let words = format!("this member does not have {}/{partition}", self.consumer.topic);
+            return Err(Error::new(ErrorKind::Invalid, words));
+        }
+        self.consumer.seek(partition, to)
+    }
+
+    fn check_read(&self, processed: &Records) -> Result<()> {
         if processed.read_by.as_ref() != Some(&self.readers) {
             let words = format!(
                 "{processed:?} were not read from `{}` by group `{}`, so their commit could skip unread records: \
                  commit the records that `Group::next` returns",
                 self.consumer.topic, self.readers.group
             );
-            return Pending::ready(Err(Error::new(ErrorKind::Invalid, words)));
+            return Err(Error::new(ErrorKind::Invalid, words));
         }
-        // Commits name their topic, so a new topic of that name would get the old one's offset.
-        if let Err(deleted) = self.consumer.roads.check_topic() {
-            return Pending::ready(Err(deleted));
+        Ok(())
+    }
+
+    /// Returns who commits `records` in a transaction.
+    pub(super) fn committer_of(&self, records: &Records) -> Result<(String, String, i32)> {
+        self.check_read(records)?;
+        self.consumer.roads.check_topic()?;
+        Ok((self.readers.group.to_string(), self.member_id.clone(), self.epoch.load(Ordering::SeqCst)))
+    }
+
+    fn release(&mut self) {
+        if std::mem::take(&mut self.gives_up) {
+            // Without its task there are no further events.
+            let _ = self.orders.send(Order::GaveUp);
         }
-        let (partition, offset) = (processed.partition(), processed.next_offset());
-        self.order(|done| Order::Commit { partition, offset, done })
     }
 
     /// Leaves the group. When the result is ready, the coordinator has freed this member's partitions for the other
@@ -146,7 +193,7 @@ impl Group {
 
     fn order(&self, order: impl FnOnce(oneshot::Sender<Result<()>>) -> Order) -> Pending<()> {
         let (done, outcome) = Pending::channel(Error::stopped);
-        // If the member's thread has ended, `done` is dropped.
+        // If the member's task has ended, `done` is dropped.
         let _ = self.orders.send(order(done));
         outcome
     }
@@ -188,6 +235,17 @@ impl Group {
 
     fn rest(&mut self, partitions: &[u32]) -> Result<()> {
         partitions.iter().try_for_each(|partition| self.consumer.rest(*partition))
+    }
+}
+
+/// Yields what [`Group::next`] does, and ends with the engine.
+impl Stream for Group {
+    type Item = Result<GroupEvent>;
+
+    fn poll_next(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let group = self.get_mut();
+        group.release();
+        group.poll(cx).map(until_stopped)
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_shards::batch::{Attributes, BatchProducer, BatchWriter};
+use highwater_shards::batch::{BatchProducer, BatchWriter, Compression};
 use highwater_shards::ids::Sequence;
 use highwater_shards::mail::{Appended, PartitionError};
 use highwater_shards::time::Instant;
@@ -19,8 +19,20 @@ use crate::api::record::Record;
 use crate::api::site::Identity;
 use crate::handle::{Error, Outcome};
 
-/// Delivery timeout: how long a batch is retried before its records fail.
 const TRIES_MAX: Duration = Duration::from_secs(120);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Terms {
+    /// Delivery timeout: how long a batch is retried before its records fail.
+    pub timeout: Duration,
+    pub codec: Compression,
+}
+
+impl Default for Terms {
+    fn default() -> Self {
+        Self { timeout: TRIES_MAX, codec: Compression::None }
+    }
+}
 
 #[derive(Debug)]
 struct Filling {
@@ -57,6 +69,7 @@ pub(super) enum Next {
 
 #[derive(Debug)]
 pub(super) struct Lane {
+    terms: Terms,
     index: u32,
     /// The size up to which records are added to a batch. A larger record gets a batch of its own.
     pub batch_bytes_max: usize,
@@ -77,6 +90,7 @@ pub(super) struct Lane {
 impl Lane {
     pub fn new(index: u32, batch_bytes_max: usize) -> Self {
         Self {
+            terms: Terms::default(),
             index,
             batch_bytes_max,
             filling: VecDeque::new(),
@@ -88,6 +102,10 @@ impl Lane {
             sequence: 0,
             failed: None,
         }
+    }
+
+    pub fn with(self, terms: Terms) -> Self {
+        Self { terms, ..self }
     }
 
     /// Adds a record to the newest batch, or starts a new batch if the record does not fit. Returns the record's
@@ -155,9 +173,15 @@ impl Lane {
                 base_sequence: Sequence(self.sequence),
             });
             let records = writer.records();
-            let bytes = writer.finish(Attributes::default(), producer);
-            self.flight =
-                Some(Flight { bytes, room, records, ticket, until: now + TRIES_MAX, is_doubtful: false });
+            let bytes = writer.finish_with(self.terms.codec, producer);
+            self.flight = Some(Flight {
+                bytes,
+                room,
+                records,
+                ticket,
+                until: now + self.terms.timeout,
+                is_doubtful: false,
+            });
         }
         self.is_sent = self.flight.is_some();
         self.flight.as_ref().map(|flight| flight.bytes.clone())

@@ -9,7 +9,6 @@
 
 mod delivery;
 mod lane;
-pub(super) mod partitioner;
 
 use std::fmt;
 use std::future::poll_fn;
@@ -19,6 +18,9 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use crossbeam_queue::SegQueue;
+use highwater_services::keys::of_key;
+#[cfg(feature = "compression")]
+use highwater_shards::batch::Compression;
 use highwater_shards::batch::HEADER_BYTES;
 use highwater_shards::ids::Revision;
 use highwater_shards::mail::{Acks, Answer, Op, PartitionError, Token};
@@ -32,7 +34,7 @@ use super::roads::Roads;
 use super::site::{Identity, Site};
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use crate::metadata::image::Topic;
-use lane::{Lane, Next};
+use lane::{Lane, Next, Terms};
 
 /// Backoff before a retry.
 const RETRY: Duration = Duration::from_millis(20);
@@ -53,6 +55,7 @@ pub struct ProducerBuilder {
     buffer_bytes: usize,
     linger: Duration,
     is_idempotent: bool,
+    terms: Terms,
 }
 
 impl ProducerBuilder {
@@ -64,6 +67,7 @@ impl ProducerBuilder {
             buffer_bytes: 32 << 20,
             linger: Duration::ZERO,
             is_idempotent: true,
+            terms: Terms::default(),
         }
     }
 
@@ -95,17 +99,33 @@ impl ProducerBuilder {
         self
     }
 
+    /// Sets how long a batch is sent again before its records fail, at most an hour. The default is 120 s.
+    pub fn timeout(mut self, time: Duration) -> Self {
+        self.terms.timeout = time.min(LINGER_MAX);
+        self
+    }
+
+    /// Compresses batches, on the thread that sends each. Under load, that is often one of the node's cores.
+    #[cfg(feature = "compression")]
+    pub fn compression(mut self, codec: Compression) -> Self {
+        self.terms.codec = codec;
+        self
+    }
+
     /// Opens the producer. This does not block: records wait in the buffer until the producer has its id.
     ///
     /// # Errors
     /// When there is no such topic, or the engine has stopped.
     pub fn open(self) -> Result<Producer> {
+        self.site.know(&self.topic)?;
         let image = self.site.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
         if self.site.has_stopped() {
             return Err(Error::stopped());
         }
+        super::service::check_ordinary(topic)?;
         let mut core = Core {
+            terms: self.terms,
             lanes: Vec::new(),
             revision: image.revision,
             bytes_max: 0,
@@ -124,7 +144,7 @@ impl ProducerBuilder {
             Shared {
                 this: this.clone(),
                 topic: self.topic.clone(),
-                roads: Roads::new(topic, &self.site, &inbox),
+                roads: Roads::new(topic, &self.site, Arc::clone(&inbox) as _),
                 inbox,
                 core: Mutex::new(core),
                 room: SegQueue::new(),
@@ -246,6 +266,7 @@ struct Shared {
 }
 
 struct Core {
+    terms: Terms,
     lanes: Vec<Lane>,
     /// The revision of the metadata from which `bytes_max` and the number of lanes were taken.
     revision: Revision,
@@ -302,7 +323,7 @@ impl Shared {
         let count = core.lanes.len();
         let index = match (record.partition, record.key) {
             (Some(partition), _) => partition as usize,
-            (None, Some(key)) => partitioner::of_key(key, u32::try_from(count).unwrap_or(u32::MAX)) as usize,
+            (None, Some(key)) => of_key(key, u32::try_from(count).unwrap_or(u32::MAX)) as usize,
             (None, None) => core.turn,
         };
         if let Some(error) = self.refusal(core, index, len) {
@@ -466,7 +487,7 @@ impl Core {
         self.bytes_max = bytes_max;
         self.lanes.iter_mut().for_each(|lane| lane.batch_bytes_max = batch_bytes_max);
         let new = (0..).take(topic.partitions.len()).skip(self.lanes.len());
-        self.lanes.extend(new.map(|index| Lane::new(index, batch_bytes_max)));
+        self.lanes.extend(new.map(|index| Lane::new(index, batch_bytes_max).with(self.terms)));
     }
 
     /// Whether the topic takes a batch with one record of `len` bytes.
@@ -499,7 +520,8 @@ impl Core {
             }
             let now = clock::now();
             let Some(records) = self.lanes[index].next(now, self.identity) else { continue };
-            let op = Op::Append { acks: shared.acks, deadline: now + APPEND_MAX, records };
+            let op =
+                Op::Append { acks: shared.acks, deadline: now + APPEND_MAX.min(self.terms.timeout), records };
             let partition = u32::try_from(index).expect("partitions are few");
             match shared.roads.submit(partition, Token(index as u64), op) {
                 Ok(true) => {}

@@ -23,7 +23,7 @@ pub(super) const READS_MAX: usize = 64;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Partition {
     pub(super) id: PartitionId,
-    topic: Arc<str>,
+    pub(super) topic: Arc<str>,
 }
 
 impl Partition {
@@ -45,7 +45,7 @@ impl Partition {
             (Some(leader), _) if leader != node => format!("node {leader} leads {topic}/{index}: ask there"),
             _ => format!("{topic}/{index} has no leader at the moment: try again"),
         };
-        Err(Error::new(ErrorKind::NotAvailable, why))
+        Err(Error::new(ErrorKind::NotAvailable, why).led_by(state.leader.filter(|leader| *leader != node)))
     }
 
     /// Returns the name of the partition's topic.

@@ -16,6 +16,9 @@ mod saves;
 #[cfg(test)]
 mod tests;
 
+use std::any::Any;
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 pub use self::calls::{Caller, Calls};
@@ -23,6 +26,10 @@ pub use self::core::{AppendId, Core, Partition, ReadId};
 pub(super) use self::host::prepare;
 use super::record::Records;
 use crate::handle::Result;
+
+/// A type-erased `Residents<R>`: the queues that carry requests to the application's object on each shard.
+/// [`Engine::resident`](super::Engine::resident) downcasts it.
+pub(super) type Waiting = Arc<dyn Any + Send + Sync>;
 
 /// State that lives on a core of the node, such as the accounts or order book of that core's partitions. Each shard
 /// creates one instance on its thread. No method may block, because that would stall all partitions of the core.

@@ -403,7 +403,7 @@ fn a_followed_topic_loses_records_only_on_request_and_then_calls_say_so() {
     assert_eq!(call(&engine, Call::Balance), Ok(1000));
     let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 1 }];
     let topics = vec![DeleteRecordsTopic { name: "transfers".into(), partitions }];
-    let mut client = engine.site.connect(NodeId(1), Duration::from_secs(120)).unwrap();
+    let mut client = engine.site.connect(NodeId(1)).unwrap();
     let deleted = client.call(0, &DeleteRecordsRequest { topics, timeout_ms: 120_000 }).unwrap();
     assert_eq!(deleted.topics[0].partitions[0].low_watermark, 1);
     drop((client, engine));

@@ -1,9 +1,12 @@
 //! Tests of whole nodes inside of the test process.
 
 mod damage;
+mod handles;
 mod limits;
 mod panics;
 mod transactions;
+
+use std::time::Duration;
 
 use super::*;
 use crate::metadata::request::{MorePartitions, NewTopic};
@@ -113,7 +116,7 @@ fn records_go_in_and_come_out_without_a_socket() {
     assert_eq!(consumer.next().wait().unwrap().next_offset(), at.offset + 1);
 
     let more = MorePartitions { topic: "orders".into(), total: 4, assignment: Vec::new() };
-    let more = Request::CreatePartitions { topics: vec![more], validate_only: false, timeout: CREATE_MAX };
+    let more = Request::CreatePartitions { topics: vec![more], validate_only: false, timeout: CHANGE_MAX };
     let added = engine.client().ask_blocking(more);
     assert!(matches!(&added, Some(Reply::CreatePartitions(results)) if results[0].is_ok()), "{added:?}");
     while engine.site.partitions("orders") < 4 {
@@ -210,6 +213,9 @@ fn partitions_that_other_nodes_lead_are_written_and_read_too() {
 
     transactions::consumers_skip_aborted_records(&nodes);
     limits::latest_misses_nothing_after_open(&nodes);
+    handles::consumers_choose_pause_and_meet_trimmed_logs(&nodes);
+    handles::transactions_move_records_and_offsets_together(&nodes);
+    handles::changes_of_the_store_are_told(&nodes);
 
     let producer = nodes[0].producer("spread").open().expect("a producer");
     for partition in 0..6 {
@@ -336,7 +342,7 @@ fn a_consumer_begins_where_the_log_ended_when_it_was_opened() {
             .map(|at| engine.consumer("t").from(at).open().unwrap());
         producer.publish(Record::new("new").timestamp_ms(now_ms)).wait().unwrap();
         for mut consumer in consumers {
-            let records = consumer.next().wait_for(CREATE_MAX).expect("the new record").unwrap();
+            let records = consumer.next().wait_for(CHANGE_MAX).expect("the new record").unwrap();
             assert_eq!(records.iter().map(|record| record.offset()).collect::<Vec<_>>(), [1]);
         }
     });
@@ -359,8 +365,8 @@ fn handles_of_a_deleted_topic_say_so_even_if_its_name_is_used_again() {
         let (producer, mut consumer) =
             (engine.producer("t").open().unwrap(), engine.consumer("t").open().unwrap());
         let topics = vec![crate::metadata::request::TopicRef::Name("t".into())];
-        engine.client().ask_blocking(Request::DeleteTopics { topics, timeout: CREATE_MAX }).unwrap();
-        assert_eq!(consumer.next().wait_for(CREATE_MAX).unwrap().unwrap_err(), Error::deleted("t"));
+        engine.client().ask_blocking(Request::DeleteTopics { topics, timeout: CHANGE_MAX }).unwrap();
+        assert_eq!(consumer.next().wait_for(CHANGE_MAX).unwrap().unwrap_err(), Error::deleted("t"));
         engine.create_topic(Topic::new("t")).wait().expect("a new topic");
         assert_eq!(producer.publish(Record::new("x")).wait().unwrap_err().kind(), ErrorKind::Unknown);
     });
@@ -434,7 +440,7 @@ fn records_linger_until_the_time_is_over_a_flush_a_full_buffer_or_the_end_of_the
         let open =
             |time| engine.producer("t").idempotent(false).buffer_bytes(1000).linger(time).open().unwrap();
         let offset =
-            |mut placed: Pending<Placed>| placed.wait_for(CREATE_MAX).expect("it is sent").unwrap().offset;
+            |mut placed: Pending<Placed>| placed.wait_for(CHANGE_MAX).expect("it is sent").unwrap().offset;
         let (patient, brief) = (open(Duration::MAX), open(Duration::from_millis(5)));
         let held = patient.publish(Record::new("first"));
         assert_eq!(offset(brief.publish(Record::new("overtakes"))), 0);

@@ -195,8 +195,12 @@ impl ConsumeArgs {
         left: &mut u64,
     ) -> Result<Vec<u8>, Failure> {
         let batches = fetched(data);
-        let records =
-            Records::new(data.partition_index.cast_unsigned(), Offset(range.start.cast_unsigned()), batches);
+        let records = Records::new(
+            &"".into(),
+            data.partition_index.cast_unsigned(),
+            Offset(range.start.cast_unsigned()),
+            batches,
+        );
         let records = records.map_err(|error| refused(error.to_string()))?;
         let (mut text, for_terminal) = (Vec::new(), std::io::stdout().is_terminal());
         for record in records.iter() {

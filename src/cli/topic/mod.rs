@@ -39,7 +39,7 @@ use crate::kafka::messages::offsets::{
 const TOPIC_EXISTS: i16 = 36;
 const UNKNOWN_TOPIC: i16 = 3;
 /// Value of `resource_type` in DescribeConfigs that stands for a topic.
-const RESOURCE_TOPIC: i8 = 2;
+pub(in crate::cli) const RESOURCE_TOPIC: i8 = 2;
 /// Value of `config_source` for a topic-level override.
 const SOURCE_TOPIC: i8 = 1;
 /// The special ListOffsets timestamp that requests a partition's first offset. [`LATEST`] requests the high watermark.

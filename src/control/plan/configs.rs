@@ -26,6 +26,7 @@ pub(super) fn alter(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_
             match resource {
                 ConfigResource::Topic(name) => {
                     check_all(&changes)?;
+                    super::services::check_changes(basis.image.topic(name).map(|topic| &**topic), &changes)?;
                     let set = SetTopicConfig { topic: known(name, basis.image)?, changes };
                     let weight = set.weight();
                     pack.add(plan, slot, set, weight, 0);

@@ -227,6 +227,7 @@ fn more_partitions(
     let id = known(&more.topic, basis.image)?;
     check_internal(id, basis.image)?;
     let topic = basis.image.topic_by_id(id).expect("it was found by its name").clone();
+    super::services::check_growth(&topic)?;
     let had = topic.partitions.len();
     let total = usize::try_from(more.total).unwrap_or(usize::MAX);
     let Some(count) = total.checked_sub(had).filter(|&count| count > 0) else {

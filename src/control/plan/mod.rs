@@ -10,6 +10,7 @@ mod create;
 mod memory;
 mod partitions;
 mod security;
+mod services;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -503,6 +504,7 @@ fn delete_topics(plan: &mut Plan, topics: &[TopicRef], basis: &Basis<'_>) {
 fn resolve(topic: &TopicRef, image: &Image) -> Result<TopicId, Refusal> {
     let id = find(topic, image)?;
     check_internal(id, image)?;
+    image.topic_by_id(id).map_or(Ok(()), |topic| services::check_deletion(topic, image))?;
     Ok(id)
 }
 

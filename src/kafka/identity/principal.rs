@@ -49,7 +49,8 @@ impl MappingRules {
     ///
     /// Kafka's name never comes from a later rule than the other one. Otherwise a client would gain the rights of a
     /// rule that was meant for the clients that remain.
-    pub(crate) fn users(&self, subject: &str, java_subject: &str) -> Vec<String> {
+    #[doc(hidden)]
+    pub fn users(&self, subject: &str, java_subject: &str) -> Vec<String> {
         let (mut own, mut kafkas) = (None, None);
         for rule in &self.rules {
             kafkas = kafkas.or_else(|| rule.apply(java_subject, Replace::everywhere));

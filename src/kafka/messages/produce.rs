@@ -48,6 +48,7 @@ messages! {
         record_errors: Vec<BatchIndexAndErrorMessage> [8..];
         error_message: Option<String> [8..];
         current_leader: LeaderIdAndEpoch [10..], tag 0;
+        service_response: Bytes [9..], tag 10_000;
     }
 
     struct BatchIndexAndErrorMessage {
@@ -67,6 +68,9 @@ messages! {
         rack: Option<String>;
     }
 }
+
+/// The tag of [`PartitionProduceResponse::service_response`], far from those that Kafka assigns.
+pub(crate) const SERVICE_TAG: u32 = 10_000;
 
 calls! {
     Produce: ProduceRequest => ProduceResponse;

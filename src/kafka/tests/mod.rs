@@ -150,6 +150,7 @@ impl Client {
                 Act::CancelTimer { token } => {
                     self.timers.remove(&token).expect("a timer that is cancelled was set");
                 }
+                Act::Answer { .. } => panic!("only the host of services answers operations"),
                 Act::LimitFrames { bytes_max } => self.frame_bytes_max = bytes_max,
                 Act::Close { reason } => {
                     assert!(self.closed.is_none(), "a connection is closed once");

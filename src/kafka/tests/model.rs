@@ -134,6 +134,7 @@ impl Model {
             Op::Committed(_)
             | Op::InTransaction(..)
             | Op::WriteTransactional { .. }
+            | Op::Call(_)
             | Op::DescribeProducers => {
                 Answer::refusal(&op, highwater_shards::mail::PartitionError::NotLeader)
             }

@@ -15,7 +15,7 @@ use highwater_shards::batch::{Compression, Intake};
 use highwater_shards::mail::{Durability, LogConfig, PartitionConfig};
 
 use self::table::*;
-pub use self::table::{FOLLOWER_THROTTLED, LEADER_THROTTLED};
+pub use self::table::{FOLLOWER_THROTTLED, LEADER_THROTTLED, SERVICE, SKIPPED};
 use super::broker_settings::{FOLLOWER_RATE, LEADER_RATE, in_file};
 use super::command::{ConfigChange, ConfigOp};
 use super::image::{FeatureLevel, Image, Topic};
@@ -244,6 +244,8 @@ enum Allowed {
     ListOf(&'static [&'static str]),
     /// A comma-separated list of `partition:broker` pairs, or `*`.
     Replicas,
+    /// A comma-separated list of `partition:offset` pairs.
+    Offsets,
     /// The setting allows only `value`, because the node's behavior is not configurable. `instead` describes that
     /// behavior for the error message.
     Only {
@@ -274,7 +276,7 @@ pub fn check(name: &str, value: &str) -> Result<(), InvalidSetting> {
 pub fn feature_level(name: &str) -> FeatureLevel {
     match name {
         TIMESTAMP_AHEAD_MS | TIMESTAMP_BEHIND_MS => FeatureLevel::TIMESTAMP_BOUNDS,
-        COMMIT => FeatureLevel::QUORUM,
+        COMMIT | SERVICE | SKIPPED => FeatureLevel::QUORUM,
         CLEANUP_POLICY | COMPRESSION | TOMBSTONE_MS | DURABILITY | BATCH_BYTES | TIMESTAMP_TYPE
         | DIRTY_RATIO | COMPACTION_LAG_MS | ISR_MIN | "preallocate" | RETENTION_BYTES | RETENTION_MS
         | SEGMENT_BYTES | SEGMENT_MS | UNCLEAN => FeatureLevel::FIRST,
@@ -442,8 +444,13 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
     let mut log = log_config(value);
     // Retention would delete offsets and transactional ids that change rarely, whoever created their topic.
     log.delete &= image.internal_topics().all(|internal| internal.id != topic.id);
-    // Coordinators choose the size of their batches themselves, so only the limit of the node applies to them.
-    let is_limited = !is_internal(&topic.name);
+    // A service trims its topics itself, behind its snapshots.
+    let is_service = topic.config.get(SERVICE).is_some_and(|word| word != "none");
+    if is_service {
+        log = LogConfig { delete: true, compact: false, retention_ms: None, retention_bytes: None, ..log };
+    }
+    // Coordinators and services choose the size of their batches themselves, so only the limit of the node applies.
+    let is_limited = !is_internal(&topic.name) && !is_service;
     // Values were checked when they were set. A value that a later release does not accept any more counts as unset.
     PartitionConfig {
         durability: settings(&topic.config, image).durability,
@@ -456,7 +463,9 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
         .min(defaults.batch_bytes_limit),
         log,
         // Coordinators must be able to write their records whatever the cluster's defaults are.
-        intake: if is_internal(&topic.name) {
+        intake: if is_service {
+            Intake::default()
+        } else if is_internal(&topic.name) {
             intake(|name| topic.config.get(name).map_or("", String::as_str))
         } else {
             intake(value)
@@ -581,7 +590,12 @@ fn entry(
 /// Parses a list of throttled replicas into `(partition, broker id)` pairs. Returns `None` for `*` and for malformed
 /// text.
 pub fn replica_list(list: &str) -> Option<BTreeSet<(u32, u32)>> {
-    let pair = |(partition, broker): (&str, &str)| partition.parse().ok().zip(broker.parse().ok());
+    pairs(list)
+}
+
+/// Parses a list of `partition:number` pairs.
+pub(crate) fn pairs<T: std::str::FromStr + Ord>(list: &str) -> Option<BTreeSet<(u32, T)>> {
+    let pair = |(partition, number): (&str, &str)| partition.parse().ok().zip(number.parse().ok());
     items_of(list).map(|item| item.split_once(':').and_then(pair)).collect()
 }
 
@@ -608,11 +622,13 @@ impl Setting {
                 }
                 format!("it must be a list of {}, not empty", values.join(", "))
             }
-            Allowed::Replicas if value.len() > VALUE_BYTES_MAX => {
+            Allowed::Replicas | Allowed::Offsets if value.len() > VALUE_BYTES_MAX => {
                 format!("it may have {VALUE_BYTES_MAX} bytes at most")
             }
             Allowed::Replicas if value == "*" || replica_list(value).is_some() => return Ok(()),
             Allowed::Replicas => "it must be a list of partition:broker pairs, or *".to_owned(),
+            Allowed::Offsets if pairs::<u64>(value).is_some() => return Ok(()),
+            Allowed::Offsets => "it must be a list of partition:offset pairs".to_owned(),
             Allowed::Only { value: only, .. } if value == only => return Ok(()),
             Allowed::Only { value, instead } => format!("only '{value}' is supported, because {instead}"),
         };

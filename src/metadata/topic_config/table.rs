@@ -1,4 +1,4 @@
-//! The table of topic settings: those of Kafka 4.1, and `highwater.commit` and `highwater.durability`.
+//! The table of topic settings: those of Kafka 4.1, and those that begin with `highwater.`.
 
 use super::{Allowed, BATCH_BYTES_LIMIT, ConfigKind, SEGMENT_BYTES_MIN, Setting};
 
@@ -11,6 +11,10 @@ pub const FLUSH_MS: &str = "flush.ms";
 pub const FOLLOWER_THROTTLED: &str = "follower.replication.throttled.replicas";
 pub const COMMIT: &str = "highwater.commit";
 pub const DURABILITY: &str = "highwater.durability";
+/// The setting that marks the topics of a service.
+pub const SERVICE: &str = "highwater.service";
+/// The setting that lists the commands which a service skips.
+pub const SKIPPED: &str = "highwater.service.skipped";
 /// The setting that lists the replicas which are throttled as leaders.
 pub const LEADER_THROTTLED: &str = "leader.replication.throttled.replicas";
 pub const COMPACTION_LAG_MS_MAX: &str = "max.compaction.lag.ms";
@@ -132,6 +136,24 @@ pub(super) const SETTINGS: &[Setting] = &[
         doc: "With 'fsync', an acknowledged record is on the disk of every in-sync replica. With 'replicated', it \
               is in their memory, and on disk a flush interval later. If flush.messages or flush.ms is set beside \
               it and they disagree, 'fsync' wins.",
+    },
+    Setting {
+        name: SERVICE,
+        broker_name: None,
+        kind: ConfigKind::String,
+        default: "none",
+        allowed: Allowed::OneOf(&["none", "log", "snapshots"]),
+        doc: "What a replicated service keeps in the topic. The engine sets this when it creates the topic. Only the \
+              service writes and deletes records there, whatever other settings say.",
+    },
+    Setting {
+        name: SKIPPED,
+        broker_name: None,
+        kind: ConfigKind::List,
+        default: "",
+        allowed: Allowed::Offsets,
+        doc: "The commands that all replicas of a service skip, as partition:offset pairs. 'highwater service skip' \
+              adds one.",
     },
     Setting {
         name: "index.interval.bytes",

@@ -22,7 +22,6 @@ mod kafka;
 mod link;
 mod ports;
 #[cfg(feature = "quic")]
-#[cfg_attr(not(internals), doc(hidden))]
 pub mod quic;
 mod streams;
 mod tcp;

@@ -41,9 +41,10 @@ impl KafkaRoute {
         let failed = |why: String| Failure::new(ExitStatus::Unreachable, format!("node {node}: {why}"));
         match self {
             Self::Stream(stream) => {
+                let socket = stream.socket.try_clone().ok();
                 let stream =
                     stream.into_blocking(timeout + ANSWER_GRACE).map_err(|e| failed(e.to_string()))?;
-                NodeClient::start(Box::new(stream), &format!("node {node}"))
+                Ok(NodeClient::start(Box::new(stream), &format!("node {node}"))?.on(socket))
             }
             Self::Port(at) => Client::connect_one_with(&show(&at), timeout, &Access::default()),
             Self::Failed(why) => Err(failed(why)),

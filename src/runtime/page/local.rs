@@ -39,7 +39,7 @@ pub struct Local {
     pub(super) own: (NodeId, u16),
     pub(super) reservations: Reservations,
     data_dir: PathBuf,
-    gates: Vec<Gate>,
+    pub(super) gates: Vec<Gate>,
     /// Sends commands to the control core. It is weak, because a strong sender would keep the node running after all
     /// its handles are dropped.
     commands: mpsc::WeakSender<Command>,
@@ -103,6 +103,7 @@ impl Local {
             Query::Placed => return Ok(seal(SCHEMA, &self.placed().await)),
             Query::Move(moves) => return Ok(seal(SCHEMA, &self.move_replicas(moves).await)),
             Query::Handoffs => return Ok(seal(SCHEMA, &self.handoffs().await)),
+            Query::Services => return Ok(seal(SCHEMA, &self.services().await)),
             _ => {}
         }
         let sample = self.sampler.lock().await.sample().await;
@@ -121,7 +122,7 @@ impl Local {
                 let report = Report { started_ms: self.started_ms, shards: sample.repairs.clone() };
                 seal(SCHEMA, &Ok::<_, Silence>(report))
             }
-            Query::Repair(_) | Query::Placed | Query::Move(_) | Query::Handoffs => {
+            Query::Repair(_) | Query::Placed | Query::Move(_) | Query::Handoffs | Query::Services => {
                 unreachable!("it was answered above")
             }
             Query::Cores => seal(SCHEMA, &sample.cores),

@@ -105,11 +105,15 @@ impl Reader<'_> {
     }
 
     async fn run(&self, op: Op) -> Result<Answer, String> {
-        let (reply, mut answer) = mpsc::channel(1);
-        let visitor = self.gate.enter(Arc::new(Reply(reply)));
-        visitor.submit(Token(0), self.partition, op);
-        answer.recv().await.flatten().ok_or_else(|| "the node is stopping".to_owned())
+        run(self.gate, self.partition, op).await
     }
+}
+
+pub(super) async fn run(gate: &Gate, partition: PartitionId, op: Op) -> Result<Answer, String> {
+    let (reply, mut answer) = mpsc::channel(1);
+    let visitor = gate.enter(Arc::new(Reply(reply)));
+    visitor.submit(Token(0), partition, op);
+    answer.recv().await.flatten().ok_or_else(|| "the node is stopping".to_owned())
 }
 
 /// Decodes `batches` and adds their records to `excerpt`, starting at offset `excerpt.next`. Stops at offset `end`, or

@@ -20,6 +20,7 @@ mod problems;
 mod query;
 mod repair;
 mod sampler;
+mod services;
 mod topics;
 
 use std::collections::BTreeMap;

@@ -41,6 +41,8 @@ pub enum Query {
     Move(Vec<(PartitionId, ShardId)>),
     /// Requests the node's latest [`Moved`].
     Handoffs,
+    /// Requests the status of each replica of a service, by partition.
+    Services,
 }
 
 /// The shards of a node's replicas.

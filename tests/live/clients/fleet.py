@@ -54,12 +54,14 @@ class Unready(Exception):
 
 
 class Fleet:
-    """`count` nodes in `home`, of which the first three found the cluster. A single one stands alone."""
+    """`count` nodes in `home`, of which the first three found the cluster. A single one stands alone.
+
+    They run `program`, if there is one that embeds the engine and takes the arguments of `binary serve`."""
 
     # Only ends what hangs.
     patience_s = 180
 
-    def __init__(self, binary, home, count=3, settings=SMALL, network=None, launcher=()):
+    def __init__(self, binary, home, count=3, settings=SMALL, network=None, launcher=(), program=None):
         self.binary, self.home, self.network, self.nodes, self.down = binary, home, network, {}, set()
         self.paused, self.topics = set(), {}
         # Nodes whose journal lost files under them. They may end with status 5 and ask for a restart.
@@ -78,7 +80,7 @@ class Fleet:
             words = [f"{key}={value}" for key, value in own.items()]
             # In a namespace of its own, a node's admin port is to be reached from the test and on that loopback.
             where = (network.launcher(n), "0.0.0.0") if network else (launcher,)
-            self.nodes[n] = Node(binary, home, n, peers, words, host, *where)
+            self.nodes[n] = Node(program or binary, home, n, peers, words, host, *where)
         self.servers = ",".join(f"{node.host}:{node.client}" for node in self.nodes.values())
         self.client = {"bootstrap.servers": self.servers, "log_level": 0, "enable.metrics.push": False}
         self.client |= {"allow.auto.create.topics": False, "reconnect.backoff.max.ms": 500, "retry.backoff.max.ms": 300}

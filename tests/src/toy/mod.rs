@@ -184,6 +184,7 @@ impl Toy {
             }
             Act::SetTimer { token, at } => self.timers.set((conn, token), at),
             Act::LimitFrames { .. } => unreachable!("simulated clients do not log in"),
+            Act::Answer { .. } => unreachable!("simulated nodes run no service"),
             Act::CancelTimer { token } => self.timers.cancel((conn, token)),
             Act::Close { reason } => {
                 self.outputs.push_back(Output::Close { conn, flush: true, reason });

@@ -267,6 +267,7 @@ impl Replicas {
                 let terms = appends::Terms { to, acks: Acks::All, deadline };
                 self.write_transactional(slot, terms, current_epoch, &writes);
             }
+            Op::Call(_) => self.answer(to, Answer::Called(Err(PartitionError::NotOwned))),
             Op::DescribeProducers => {
                 let all = self.partitions[slot].active_producers(self.now, self.wall_ms());
                 self.answer(to, Answer::Producers(Ok(all)));

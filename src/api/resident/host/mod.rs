@@ -185,7 +185,7 @@ fn read_op(current_epoch: Option<LeaderEpoch>, offset: Offset, watch_below_bytes
 /// valid offsets.
 fn records_of(partition: &Partition, from: Offset, read: Result<ReadOut, ReadError>) -> Result<Records> {
     match read {
-        Ok(read) => Records::new(partition.index(), from, read),
+        Ok(read) => Records::new(&partition.topic, partition.index(), from, read),
         Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) }) => {
             let (start, end) = (ends.log_start, ends.high_watermark);
             let words = format!("{partition} has the offsets {start}..{end}; {from} is outside of them");
@@ -243,7 +243,7 @@ impl<R: Resident> Tenant<R> {
     }
 
     fn apply(&mut self, cx: &mut Cx<'_, Host<R>>, followed: &mut Followed, read: ReadOut) {
-        match Records::new(followed.partition.index(), followed.next, read) {
+        match Records::new(&followed.partition.topic, followed.partition.index(), followed.next, read) {
             // The snapshot may hold a key whose tombstone is gone. The compacted log alone does not.
             Ok(records)
                 if records.has_holes && followed.is_resumed && followed.has_caught_up() == Ok(false) =>

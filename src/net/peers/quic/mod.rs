@@ -6,6 +6,47 @@
 //!
 //! The `socket` module shares the UDP port with gossip, and `token` filters out dialers that lack the cluster secret.
 //! `dial` and `accept` implement the two ends of a connection.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use highwater_metadata::image::{Endpoint, Incarnation};
+//! use highwater_net::auth::{DiskId, PeerIdentity, Secret, VERSION};
+//! use highwater_net::peers::quic::{QuicOptions, SharedSocket};
+//! use highwater_net::peers::{Config, Options, Peers};
+//! use highwater_net::{Class, Network as _};
+//! use highwater_shards::ids::NodeId;
+//!
+//! let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+//! tokio::task::LocalSet::new().block_on(&runtime, async {
+//!     let start = |id: u32, listener| {
+//!         let me = PeerIdentity { node: NodeId(id), disk: DiskId(id.into()), cluster: None, incarnation: Incarnation(1), version: VERSION };
+//!         let secret = Secret::new(b"16 bytes or more of secret")?;
+//!         let (peers, calls) = Peers::start_with(Config::default(), Options::default(), secret, me, listener);
+//!         let udp = std::net::UdpSocket::bind("127.0.0.1:0")?;
+//!         let options = QuicOptions { port: udp.local_addr()?.port(), uses_bbr: false, early_kinds: &[] };
+//!         peers.serve_quic(SharedSocket::new(udp)?.into(), options)?;
+//!         Ok::<_, Box<dyn std::error::Error>>((peers, calls))
+//!     };
+//!     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+//!     let at = Endpoint { host: "127.0.0.1".into(), port: listener.local_addr()?.port() };
+//!     let (_server, mut calls) = start(1, Some(listener))?;
+//!     tokio::task::spawn_local(async move {
+//!         while let Some(call) = calls.recv().await {
+//!             call.answer("pong".into());
+//!         }
+//!     });
+//!
+//!     let (client, _) = start(2, None)?;
+//!     client.set_peer(NodeId(1), at);
+//!     // Calls use TCP until the peer's offer is known.
+//!     while client.stats().peers.iter().all(|peer| peer.connections_quic == 0) {
+//!         assert_eq!(client.call(NodeId(1), Class::Append, 0x0400, "ping".into(), Duration::from_secs(60)).await?, "pong");
+//!     }
+//!     Ok::<(), Box<dyn std::error::Error>>(())
+//! })?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod accept;
 mod dial;

@@ -459,6 +459,50 @@ function group({ group, partitions, total }) {
   ];
 }
 
+const age = orDash(ms => `${seconds(ms / 1000)} old`);
+const nanos = scaled(1000, [' ns', ' µs', ' ms', ' s']);
+const serviceProblems = all => all.flatMap(service => service.problems).slice(0, 5)
+  .map(words => h('section.card.problem.warning', h('', h('p', words))));
+
+function services(data) {
+  return [
+    heading('Services', 'State machines of the program that embeds the engine. Each figure is that of the worst replica.'),
+    serviceProblems(data.services),
+    table(data.services, [
+      column('Service', ({ name }) => link(name, { view: 'service', name }), '.long', service => service.name),
+      column('State', ({ problems }) => (problems.length ? badge('warning', plural(problems.length, 'problem')) : badge('good', 'running'))),
+      minor('Partitions', service => service.partitions),
+      minor('Version', service => service.version),
+      numeric('Lag of standbys', service => service.lag),
+      numeric('Snapshot', service => service.snapshot_age_ms, age),
+      minor('Apply', service => service.apply_ns, nanos),
+    ], { none: 'There are no services. A program that embeds the engine adds them.' }),
+  ];
+}
+
+function service(data) {
+  const found = data.services.find(({ name }) => name === route.name);
+  if (!found) return empty('There is no such service.');
+  const stage = ({ status }) => badge({ running: 'good', stopped: 'critical' }[status?.stage] ?? 'idle', status?.stage ?? 'silent');
+  return [
+    heading(found.name, 'Lag counts records, and Apply is the mean time for one. The outbox holds output that has not arrived yet.'),
+    serviceProblems([found]),
+    table(found.replicas, [
+      column('Partition', row => `${found.name}:${row.partition}`, '.long', row => row.partition),
+      column('Replica', row => h('span.place', `Node ${row.node}`, h('span.soft', row.leads ? ' leader' : ' standby')), '', row => row.node),
+      column('State', stage),
+      minor('Applied', row => row.status?.applied),
+      numeric('Lag', row => row.lag),
+      minor('Apply', row => row.apply_ns, nanos),
+      minor('Size', row => row.status?.snapshot?.bytes, bytes),
+      numeric('Snapshot', row => row.snapshot_age_ms, age),
+      minor('Timers', row => row.status?.timers),
+      minor('Outbox', row => row.status?.unshipped_bytes, bytes),
+    ]),
+    commands([byKafka('Take snapshots now', 'service snapshot', found.name)]),
+  ];
+}
+
 function handoffTable(handoffs) {
   return handoffs.length > 0 && [h('h2', 'Latest moves between cores'), table(handoffs, [
     column('Partition', row => link(partitionName(row), { view: 'topic', name: row.topic }), '.long'),
@@ -652,6 +696,8 @@ const VIEWS = {
   cores: { title: 'Cores', draw: cores, load: () => withHandoffs(api('cores', { only: 'near', node: route.node, core: route.core })) },
   time: { title: 'Record time', draw: time, load: () => api('cores', { only: 'slowest' }) },
   streams: { title: 'Streams', draw: streams, load: () => api('overview') },
+  services: { title: 'Services', draw: services, load: () => api('services') },
+  service: { parent: 'services', draw: service, load: () => api('services', { name: route.name }) },
 };
 const TABS = Object.keys(VIEWS).filter(name => VIEWS[name].title);
 const [nav, status, main, footer] = ['nav', '#status', 'main', 'footer'].map(selector => document.querySelector(selector));

@@ -70,7 +70,7 @@ impl Addresses {
             if at.ip().is_unspecified() {
                 at.set_ip(Ipv4Addr::LOCALHOST.into());
             }
-            if at == (Ipv4Addr::LOCALHOST, default_port).into() {
+            if at == SocketAddr::from((Ipv4Addr::LOCALHOST, default_port)) {
                 String::new()
             } else {
                 format!(" {name} {at}")

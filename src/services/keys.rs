@@ -1,7 +1,49 @@
 //! Partitions records as Kafka's Java client does, so that a key maps to the same partition for every producer.
 
+/// Chooses a partition of a service. Text and bytes map to the same partitions as the keys of records do, and a `u64`
+/// counts as its eight bytes, big-endian.
+pub trait Key {
+    /// Returns the index of the partition, if there are `partitions`.
+    fn partition(&self, partitions: u32) -> u32;
+}
+
+macro_rules! bytes_are_keys {
+    ($($kind:ty),*) => {$(
+        impl Key for $kind {
+            fn partition(&self, partitions: u32) -> u32 {
+                of_key(self.as_ref(), partitions)
+            }
+        }
+    )*};
+}
+bytes_are_keys!([u8], Vec<u8>, str, String);
+
+impl Key for u64 {
+    fn partition(&self, partitions: u32) -> u32 {
+        of_key(&self.to_be_bytes(), partitions)
+    }
+}
+
+impl<K: Key + ?Sized> Key for &K {
+    fn partition(&self, partitions: u32) -> u32 {
+        (**self).partition(partitions)
+    }
+}
+
+/// Returns a key that chooses the partition with this index.
+pub fn partition(index: u32) -> impl Key + Copy {
+    #[derive(Clone, Copy)]
+    struct Index(u32);
+    impl Key for Index {
+        fn partition(&self, _: u32) -> u32 {
+            self.0
+        }
+    }
+    Index(index)
+}
+
 /// Returns the partition for `key`, in `0..partitions`.
-pub(crate) fn of_key(key: &[u8], partitions: u32) -> u32 {
+pub fn of_key(key: &[u8], partitions: u32) -> u32 {
     (murmur2(key) & i32::MAX as u32) % partitions
 }
 

@@ -1,0 +1,249 @@
+//! The handles in a process without a node. They work on metadata that is asked of the cluster's Kafka port.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use highwater_shards::ids::{LeaderEpoch, NodeId};
+use tokio::sync::{Notify, mpsc, watch};
+
+use super::service::{Service, ServiceHandle};
+use super::site::{Ask, Far, Site};
+use super::{ConsumerBuilder, ProducerBuilder};
+use crate::client::line::{Dial, Line};
+use crate::client::{Access, Client, Login};
+use crate::handle::{Error, ErrorKind, Result};
+use crate::kafka::errors::ErrorCode;
+use crate::kafka::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
+use crate::metadata::image::{Endpoint, Image, NodeInfo, PartitionState, Topic};
+
+const CONNECT_MAX: Duration = Duration::from_secs(10);
+/// How long a node may take to say who leads, before the next one is asked.
+const ASK_MAX: Duration = Duration::from_secs(1);
+const REFRESH_EVERY: Duration = Duration::from_secs(5);
+const REFRESH_PAUSE: Duration = Duration::from_millis(10);
+/// The first version of Metadata with the ids of topics.
+const WITH_IDS: i16 = 10;
+
+/// A builder for a [`Remote`].
+#[derive(Clone)]
+#[must_use = "`connect` makes the client"]
+#[non_exhaustive]
+pub struct RemoteBuilder {
+    addresses: Vec<String>,
+    access: Access,
+}
+
+impl RemoteBuilder {
+    /// Uses TLS, and trusts the CA in this PEM file, or without one the system's.
+    pub fn tls(mut self, ca_file: Option<PathBuf>) -> Self {
+        (self.access.tls, self.access.ca_file) = (true, ca_file);
+        self
+    }
+
+    /// Uses TLS, and shows this certificate.
+    pub fn certificate(mut self, cert_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>) -> Self {
+        (self.access.tls, self.access.cert_file, self.access.key_file) =
+            (true, Some(cert_file.into()), Some(key_file.into()));
+        self
+    }
+
+    /// Logs in. `mechanism` is `SCRAM-SHA-256`, `SCRAM-SHA-512`, or with TLS `PLAIN`.
+    pub fn login(mut self, mechanism: &str, user: &str, password: &str) -> Self {
+        self.access.login = Some(Login {
+            user: user.into(),
+            password: password.to_owned().into(),
+            mechanism: mechanism.into(),
+        });
+        self
+    }
+
+    /// Blocks until one of the nodes has answered.
+    ///
+    /// # Errors
+    /// When none does, or the login is refused.
+    pub fn connect(self) -> Result<Remote> {
+        let (images, seen) = watch::channel(Arc::default());
+        let (asks, asked) = mpsc::unbounded_channel();
+        let stale = Arc::new(Notify::new());
+        let site =
+            Arc::new(Site::far(seen, Far { access: self.access.clone(), stale: Arc::clone(&stale), asks }));
+        let io = site
+            .io()
+            .ok_or_else(|| Error::new(ErrorKind::Environment, "the client cannot start its thread"))?;
+        let weak = Arc::downgrade(&site);
+        let line_to = move |address: &str| {
+            Line::new(weak.upgrade().as_deref().and_then(Site::io), dial(address, &self.access))
+        };
+        let lookout = Lookout {
+            addresses: self.addresses,
+            line_to: Box::new(line_to),
+            line: None,
+            images,
+            topics: BTreeSet::new(),
+        };
+        io.spawn(lookout.run(asked, stale));
+        site.far.iter().try_for_each(|far| far.look_up(None))?;
+        Ok(Remote { site })
+    }
+}
+
+fn dial(address: &str, access: &Access) -> Dial {
+    let (address, access) = (address.to_owned(), access.clone());
+    Arc::new(move || Client::connect_one_with(&address, CONNECT_MAX, &access))
+}
+
+/// A client of a cluster, for a process that has no node. It passes the nodes' TLS, logins and ACLs as a Kafka client
+/// does, and has one thread for all its handles.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Remote {
+    site: Arc<Site>,
+}
+
+impl Remote {
+    /// Connects without TLS or a login; see [`Self::builder`].
+    ///
+    /// # Errors
+    /// When no node answers.
+    pub fn connect(addresses: &str) -> Result<Self> {
+        Self::builder(addresses).connect()
+    }
+
+    /// `addresses` are the Kafka ports of some nodes, as `HOST:PORT` with commas between.
+    pub fn builder(addresses: &str) -> RemoteBuilder {
+        let addresses = addresses.split(',').map(|address| address.trim().to_owned()).collect();
+        RemoteBuilder { addresses, access: Access::default() }
+    }
+
+    /// Returns a handle for calling the service `name`. Blocks until a node has described it.
+    ///
+    /// # Errors
+    /// When there is no such service, or the user may not see it.
+    pub fn service<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
+        self.site.know(name)?;
+        ServiceHandle::open(&self.site, name)
+    }
+
+    /// Like [`Engine::producer`](super::Engine::producer), but `open` blocks until a node has described the topic.
+    pub fn producer(&self, topic: &str) -> ProducerBuilder {
+        ProducerBuilder::new(&self.site, topic)
+    }
+
+    /// Like [`Engine::consumer`](super::Engine::consumer), but `open` blocks until a node has described the topic.
+    pub fn consumer(&self, topic: &str) -> ConsumerBuilder {
+        ConsumerBuilder::new(&self.site, topic)
+    }
+}
+
+/// Keeps the metadata of the topics in use up to date.
+struct Lookout {
+    /// The nodes to ask, in turn. `line` leads to the first.
+    addresses: Vec<String>,
+    line_to: Box<dyn Fn(&str) -> Line + Send + Sync>,
+    line: Option<Line>,
+    images: watch::Sender<Arc<Image>>,
+    topics: BTreeSet<String>,
+}
+
+impl Lookout {
+    async fn run(mut self, mut asks: mpsc::UnboundedReceiver<Ask>, stale: Arc<Notify>) {
+        loop {
+            tokio::select! {
+                Some((topic, done)) = asks.recv() => drop(done.send(self.look_up(topic).await)),
+                is_due = tokio::time::timeout(REFRESH_EVERY, stale.notified()) => {
+                    // A node that is cut off from the others keeps naming the old leaders.
+                    let has_changed = self.refresh(ASK_MAX).await.is_ok_and(|(has_changed, _)| has_changed);
+                    if is_due.is_ok() && !has_changed {
+                        self.turn();
+                    }
+                    tokio::time::sleep(REFRESH_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    fn turn(&mut self) {
+        self.addresses.rotate_left(1);
+        self.line = None;
+    }
+
+    async fn look_up(&mut self, topic: Option<String>) -> Result<()> {
+        self.topics.extend(topic.clone());
+        let mut outcome = Ok(());
+        for _ in 0..self.addresses.len() {
+            outcome = self.refresh(CONNECT_MAX).await.and_then(|(_, response)| {
+                let told = response.topics.iter().find(|told| told.name.as_deref() == topic.as_deref());
+                match (told.map_or(0, |told| told.error_code), topic.as_deref().unwrap_or_default()) {
+                    (0, _) => Ok(()),
+                    (code, name) if code == ErrorCode::TopicAuthorizationFailed.wire() => {
+                        Err(Error::denied(name))
+                    }
+                    (_, name) => Err(Error::no_topic(name)),
+                }
+            });
+            if outcome.is_ok() {
+                break;
+            }
+            self.turn();
+        }
+        outcome
+    }
+
+    /// Returns whether a leader has changed, and the response.
+    async fn refresh(&mut self, timeout: Duration) -> Result<(bool, MetadataResponse)> {
+        let asked = |name: &String| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() };
+        let topics = Some(self.topics.iter().map(asked).collect());
+        let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
+        let line = self.line.get_or_insert_with(|| (self.line_to)(&self.addresses[0]));
+        let response = line.call(WITH_IDS..=i16::MAX, timeout, request).await.map_err(|why| why.failure)?;
+        let mut image = Image::clone(&self.images.borrow());
+        let has_changed = adopt(&mut image, &response);
+        for address in image.nodes.values().map(|node| crate::control::forming::show(&node.client)) {
+            if !self.addresses.contains(&address) {
+                self.addresses.push(address);
+            }
+        }
+        self.images.send_replace(Arc::new(image));
+        Ok((has_changed, response))
+    }
+}
+
+/// Takes over what is news in a response, and returns whether there are other leaders.
+fn adopt(image: &mut Image, response: &MetadataResponse) -> bool {
+    let node = |id: &i32| u32::try_from(*id).ok().map(NodeId);
+    for broker in &response.brokers {
+        let (Some(id), Ok(port)) = (node(&broker.node_id), u16::try_from(broker.port)) else { continue };
+        let client = Endpoint { host: broker.host.clone(), port };
+        image.nodes.insert(id, Arc::new(NodeInfo { id, client, ..NodeInfo::default() }));
+    }
+    let mut has_changed = false;
+    // A node that has just started knows no topic, so one that is missing is not taken for deleted.
+    for told in response.topics.iter().filter(|told| told.error_code == 0 && !told.partitions.is_empty()) {
+        let Some(name) = told.name.clone() else { continue };
+        let old = image.topic(&name).map(|old| old.id).and_then(|id| image.remove_topic(id));
+        let known = old.filter(|old| old.id == told.topic_id);
+        let mut partitions = known.map(|old| old.partitions.clone()).unwrap_or_default();
+        (partitions.len()..told.partitions.len())
+            .for_each(|_| partitions.push_back(PartitionState::default()));
+        for told in &told.partitions {
+            let leader_epoch = LeaderEpoch::from_wire(told.leader_epoch).unwrap_or_default();
+            let state = partitions.get_mut(told.partition_index.cast_unsigned() as usize);
+            let Some(state) = state.filter(|state| state.leader_epoch <= leader_epoch) else { continue };
+            has_changed |= state.leader != node(&told.leader_id);
+            let [replicas, isr] =
+                [&told.replica_nodes, &told.isr_nodes].map(|ids| ids.iter().filter_map(node).collect());
+            *state = PartitionState {
+                leader: node(&told.leader_id),
+                leader_epoch,
+                replicas,
+                isr,
+                ..Default::default()
+            };
+        }
+        image.put_topic(Topic { id: told.topic_id, name, partitions, config: Arc::default() });
+    }
+    image.revision.0 += 1;
+    has_changed
+}

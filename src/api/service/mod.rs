@@ -1,0 +1,172 @@
+//! Replicated services: your deterministic state machine on every replica of every partition of a topic.
+//!
+//! The engine logs the commands, applies each once on all replicas, fails over to a replica that has the state already,
+//! keeps timers, takes snapshots and trims the log.
+//!
+//! ```
+//! use std::io::{self, Read, Write};
+//!
+//! use highwater::service::{Archived, Service, Step};
+//! use highwater::{Config, Engine, Topic};
+//!
+//! #[derive(Default)]
+//! struct Counter(u64);
+//!
+//! impl Service for Counter {
+//!     type Command = u64;
+//!     type Query = ();
+//!     type Answer = u64;
+//!
+//!     fn apply(&mut self, _: &mut Step<'_, Self>, add: &Archived<u64>) -> u64 {
+//!         self.0 += add.to_native();
+//!         self.0
+//!     }
+//!     fn query(&self, (): &()) -> u64 {
+//!         self.0
+//!     }
+//!     fn save(&self, _version: u32, out: &mut dyn Write) -> io::Result<()> {
+//!         out.write_all(&self.0.to_le_bytes())
+//!     }
+//!     fn load(_version: u32, saved: &mut dyn Read) -> io::Result<Self> {
+//!         let mut bytes = [0; 8];
+//!         saved.read_exact(&mut bytes).map(|()| Self(u64::from_le_bytes(bytes)))
+//!     }
+//! }
+//!
+//! # let data = std::env::temp_dir().join(format!("highwater-doc-service-{}", std::process::id()));
+//! let engine = Engine::start(Config::new(&data).service(Topic::new("visits").partitions(8), Counter::default))?;
+//! let visits = engine.service::<Counter>("visits")?;
+//! assert_eq!(visits.call("/index.html", &2).wait()?, 2);
+//! assert_eq!(visits.query("/index.html", &()).wait()?, 2);
+//! # engine.stop()?;
+//! # std::fs::remove_dir_all(data)?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! [`Remote`](super::Remote) calls it from a process without a node, a [`Protocol`](super::Protocol) from the node's own
+//! cores, and [`testing`](crate::testing) runs it under faults.
+
+mod handle;
+pub(super) mod host;
+mod work;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use highwater_shards::mail::PartitionError;
+
+pub use self::handle::{Answering, ServiceHandle};
+pub use highwater_services::keys::{Key, partition};
+pub use highwater_services::message::{Message, Reply};
+pub use highwater_services::service::{Service, Step};
+pub use rkyv::{self, Archived};
+
+use super::site::{NO_SERVICE, Site};
+use super::topic::Topic;
+use crate::config::{Cluster, Mode};
+use crate::handle::{Error, ErrorKind, Result};
+use crate::metadata::image::Image;
+use crate::metadata::request::NewTopic;
+use crate::metadata::services::{Purpose, snapshots_of};
+use crate::metadata::topic_config::SERVICE;
+
+const RETRY: Duration = Duration::from_millis(100);
+/// A failure to create the topics is logged after so many attempts, since a cluster's nodes start one by one.
+const QUIET_ATTEMPTS: u32 = 100;
+
+/// Says why a call has not reached its replica.
+fn words_of(error: PartitionError) -> String {
+    match error {
+        PartitionError::NotOwned => "the node has no such replica, or its program lacks this service".into(),
+        PartitionError::NotLeader | PartitionError::TimedOut => "the node cannot be reached".into(),
+        error => error.to_string(),
+    }
+}
+
+/// Refuses a topic that only a service may change.
+pub(super) fn check_ordinary(topic: &crate::metadata::image::Topic) -> Result<()> {
+    let words = || format!("`{}` belongs to a service, which alone writes and trims it", topic.name);
+    Purpose::of(topic).map_or(Ok(()), |_| Err(Error::new(ErrorKind::Invalid, words())))
+}
+
+/// Returns the topic with replicas, if it names none: three in a cluster that has as many seeds.
+pub(super) fn replicated(Topic(mut log): Topic, cluster: &Cluster) -> Topic {
+    let founders = if cluster.mode == Mode::Cluster { cluster.seeds.len().min(3) } else { 1 };
+    let usual = u16::try_from(cluster.topic_defaults.replication_factor).unwrap_or(u16::MAX);
+    log.replication_factor.get_or_insert(usual.max(founders as u16));
+    Topic(log)
+}
+
+/// Creates the two topics of a service unless they exist, and keeps trying while the cluster lacks nodes.
+pub(super) async fn create(
+    site: Arc<Site>,
+    Topic(log): Topic,
+    outcome: tokio::sync::watch::Sender<Result<()>>,
+) {
+    for attempt in 1.. {
+        let created = try_to_create(&site, &log).await;
+        if let (Err(error), QUIET_ATTEMPTS) = (&created, attempt) {
+            tracing::warn!("the topics of the service {} cannot be created yet: {error}", log.name);
+        }
+        outcome.send_modify(|old| *old = created);
+        if outcome.borrow().is_ok() || site.has_stopped() {
+            return;
+        }
+        tokio::time::sleep(RETRY * attempt.min(10)).await;
+    }
+}
+
+async fn try_to_create(site: &Arc<Site>, log: &NewTopic) -> Result<()> {
+    let with = |mut topic: NewTopic, purpose: Purpose| {
+        let majority = topic.replication_factor.map_or(1, |replicas| replicas / 2 + replicas % 2).to_string();
+        let usual = [
+            ("highwater.commit", "quorum"),
+            ("min.insync.replicas", &majority),
+            ("segment.bytes", "67108864"),
+        ];
+        for (name, value) in usual.into_iter().chain([(SERVICE, purpose.word())]) {
+            if topic.config.iter().all(|(own, _)| own != name) {
+                topic.config.push((name.into(), Some(value.into())));
+            }
+        }
+        topic
+    };
+    let log = ensure(site, with(log.clone(), Purpose::Log), Purpose::Log).await?;
+    // Snapshots replace records that are on disk, so they are flushed whatever the log's durability is.
+    let config = vec![("highwater.durability".into(), Some("fsync".into()))];
+    let (partitions, replicas) =
+        (log.partitions.len(), log.partitions.head().map_or(1, |of| of.replicas.len() - of.adding.len()));
+    let (partitions, replication_factor) = (Some(partitions as u32), Some(replicas as u16));
+    let snapshots = NewTopic {
+        name: snapshots_of(&log.name),
+        partitions,
+        replication_factor,
+        config,
+        ..NewTopic::default()
+    };
+    let snapshots = ensure(site, with(snapshots, Purpose::Snapshots), Purpose::Snapshots).await?;
+    if snapshots.partitions.len() < log.partitions.len() {
+        let words =
+            format!("`{}` is left from a service with fewer partitions; delete both topics", snapshots.name);
+        return Err(Error::new(ErrorKind::Exists, words));
+    }
+    Ok(())
+}
+
+async fn ensure(
+    site: &Arc<Site>,
+    topic: NewTopic,
+    purpose: Purpose,
+) -> Result<Arc<crate::metadata::image::Topic>> {
+    let name = topic.name.clone();
+    let find = |image: Arc<Image>| image.topic(&name).cloned();
+    if find(site.image()).is_none() {
+        site.create_topic(topic)
+            .await
+            .or_else(|error| if error.kind() == ErrorKind::Exists { Ok(()) } else { Err(error) })?;
+    }
+    let topic = find(site.image())
+        .ok_or_else(|| Error::new(ErrorKind::NotAvailable, "this node does not know them yet"))?;
+    let taken = || Error::new(ErrorKind::Exists, format!("`{name}`: {NO_SERVICE}"));
+    Some(topic).filter(|topic| Purpose::of(topic) == Some(purpose)).ok_or_else(taken)
+}

@@ -1,0 +1,398 @@
+//! Transactions: records for several partitions and a group's offsets, which take effect together or not at all.
+//!
+//! A transaction is collected in memory, and the cluster hears of it only at its commit. So it holds consumers back for
+//! a few round trips, however long the program takes.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use highwater_services::keys::of_key;
+use highwater_shards::batch::{Attributes, BatchProducer, BatchWriter, HEADER_BYTES};
+use highwater_shards::ids::{NodeId, PartitionIndex, ProducerEpoch, ProducerId, Sequence};
+use highwater_shards::reactor::clock;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use super::group::Group;
+use super::record::{Record, Records};
+use super::site::Site;
+use crate::client::line::Line;
+use crate::handle::{Error, ErrorKind, Pending, Result};
+use crate::kafka::api::Call;
+use crate::kafka::errors::ErrorCode;
+use crate::kafka::messages::coordinator::FindCoordinatorRequest;
+use crate::kafka::messages::offsets::InitProducerIdRequest;
+use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use crate::kafka::messages::transactions::*;
+use crate::metadata::image::Image;
+
+const BYTES_MAX: usize = 32 << 20;
+/// How long a commit may take. The coordinator aborts it after that.
+const COMMIT_MAX: Duration = Duration::from_secs(60);
+const REQUEST_MAX: Duration = Duration::from_secs(5);
+const RETRY: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+struct Content {
+    batches: BTreeMap<(Arc<str>, u32), Vec<BatchWriter>>,
+    bytes: usize,
+    /// The next offsets of each group's member, by topic and partition.
+    offsets: BTreeMap<Committer, BTreeMap<(String, u32), u64>>,
+}
+
+/// A group, and the id and epoch of one of its members.
+pub(super) type Committer = (String, String, i32);
+type Order = (Content, oneshot::Sender<Result<()>>);
+
+/// Writes transactions under one transactional id, one after the other. Opening it ends an earlier holder of the id.
+#[non_exhaustive]
+pub struct Transaction {
+    site: Arc<Site>,
+    content: Content,
+    turn: u32,
+    orders: mpsc::UnboundedSender<Order>,
+}
+
+impl fmt::Debug for Transaction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a transaction of {} bytes", self.content.bytes)
+    }
+}
+
+impl Transaction {
+    pub(super) fn open(site: &Arc<Site>, id: &str) -> Pending<Self> {
+        let (done, opened) = Pending::channel(Error::stopped);
+        let (lines, sequences) = Default::default();
+        let mut writer = Writer {
+            site: Arc::clone(site),
+            id: id.to_owned(),
+            producer: (-1, -1),
+            is_clean: false,
+            lines,
+            sequences,
+        };
+        site.spawn(async move {
+            let (orders, mut queue) = mpsc::unbounded_channel::<Order>();
+            let handle =
+                Self { site: Arc::clone(&writer.site), content: Content::default(), turn: 0, orders };
+            // Nobody may be waiting, here and below.
+            let _ = done.send(writer.begin_anew(Instant::now() + COMMIT_MAX).await.map(|()| handle));
+            while let Some((content, done)) = queue.recv().await {
+                let _ = done.send(writer.commit(content).await);
+            }
+        });
+        opened
+    }
+
+    /// Adds a record for `topic`.
+    ///
+    /// # Errors
+    /// When there is no such topic or partition, the record is too large for it, or the transaction has 32 MiB. The
+    /// transaction stays as it was.
+    pub fn publish(&mut self, topic: &str, record: Record<'_>) -> Result<()> {
+        let image = self.site.image();
+        let found = image.topic(topic).ok_or_else(|| Error::no_topic(topic))?;
+        let (count, len, batch_bytes_max) =
+            (found.partitions.len() as u32, record.bytes(), self.site.batch_bytes_max(found, &image));
+        let index =
+            record.partition.or(record.key.map(|key| of_key(key, count))).unwrap_or(self.turn % count);
+        if index >= count {
+            return Err(Error::new(ErrorKind::Unknown, format!("there is no partition {topic}/{index}")));
+        }
+        if len + HEADER_BYTES > batch_bytes_max || self.content.bytes + len > BYTES_MAX {
+            let words = format!(
+                "a record of {len} bytes exceeds the `max.message.bytes` of `{topic}`, or the 32 MiB of a transaction"
+            );
+            return Err(Error::new(ErrorKind::Invalid, words));
+        }
+        let batches = self.content.batches.entry((Arc::clone(&found.name), index)).or_default();
+        if batches.last().is_none_or(|last| last.bytes() + len > batch_bytes_max) {
+            batches.push(BatchWriter::default());
+        }
+        record.write(batches.last_mut().expect("there is one now"), clock::wall_ms());
+        self.content.bytes += len;
+        Ok(())
+    }
+
+    /// Adds the commit of `records` for `group`. The transaction fails if the member has lost their partition by then.
+    ///
+    /// # Errors
+    /// When the group has not read these records.
+    pub fn consumed(&mut self, group: &Group, records: &Records) -> Result<()> {
+        let offsets = self.content.offsets.entry(group.committer_of(records)?).or_default();
+        offsets.insert((records.topic().to_owned(), records.partition()), records.next_offset());
+        Ok(())
+    }
+
+    /// Commits what was added since the last commit or abort. The next transaction can be added to at once.
+    ///
+    /// After an error, [`Error::outcome`] says whether it may be committed all the same. A group then has to read again
+    /// from its last commit.
+    pub fn commit(&mut self) -> Pending<()> {
+        let (done, outcome) = Pending::channel(Error::stopped);
+        self.turn = self.turn.wrapping_add(1);
+        // Without the task, `done` is dropped.
+        let _ = self.orders.send((std::mem::take(&mut self.content), done));
+        outcome
+    }
+
+    /// Drops what was added since the last commit or abort.
+    pub fn abort(&mut self) {
+        self.content = Content::default();
+    }
+}
+
+struct Writer {
+    site: Arc<Site>,
+    id: String,
+    /// The producer's id and epoch.
+    producer: (i64, i16),
+    /// Whether no transaction is open, and `sequences` is right.
+    is_clean: bool,
+    lines: BTreeMap<NodeId, Line>,
+    sequences: BTreeMap<(Arc<str>, u32), u32>,
+}
+
+/// Which node a request is for.
+#[derive(Clone, Copy)]
+enum To<'a> {
+    Transactions,
+    Group(&'a str),
+    Leader(&'a str, u32),
+}
+
+impl Writer {
+    /// Aborts what is open, and begins the sequence numbers anew. A writer that has been replaced is refused.
+    async fn begin_anew(&mut self, until: Instant) -> Result<()> {
+        self.connect();
+        let (transactional_id, (producer_id, producer_epoch)) = (Some(self.id.clone()), self.producer);
+        let transaction_timeout_ms = COMMIT_MAX.as_millis() as i32;
+        let request =
+            InitProducerIdRequest { transactional_id, transaction_timeout_ms, producer_id, producer_epoch };
+        let response = self.ask(To::Transactions, 4, request, until, |response| response.error_code).await?;
+        (self.producer, self.is_clean) = ((response.producer_id, response.producer_epoch), true);
+        self.sequences.clear();
+        Ok(())
+    }
+
+    fn connect(&mut self) {
+        let image = self.site.image();
+        self.lines.retain(|node, _| image.nodes.contains_key(node));
+        for node in image.nodes.keys().chain([&self.site.node]) {
+            self.lines.entry(*node).or_insert_with(|| self.site.line(*node));
+        }
+    }
+
+    async fn commit(&mut self, content: Content) -> Result<()> {
+        if content.batches.is_empty() && content.offsets.is_empty() {
+            return Ok(());
+        }
+        let until = Instant::now() + COMMIT_MAX;
+        self.connect();
+        if !self.is_clean {
+            self.begin_anew(until).await?;
+        }
+        if let Err(error) = self.write(content, until).await {
+            // An open transaction holds consumers back. If it cannot be aborted now, the next commit tries again.
+            self.is_clean = false;
+            let _ = self.begin_anew(Instant::now() + REQUEST_MAX).await;
+            return Err(error);
+        }
+        let (transactional_id, (producer_id, producer_epoch)) = (self.id.clone(), self.producer);
+        let request = EndTxnRequest { transactional_id, producer_id, producer_epoch, committed: true };
+        let ended = self.ask(To::Transactions, 3, request, until, |response| response.error_code).await;
+        self.is_clean = ended.is_ok();
+        ended.map(drop).map_err(Error::unknown)
+    }
+
+    async fn write(&mut self, Content { batches, offsets, .. }: Content, until: Instant) -> Result<()> {
+        let (producer_id, producer_epoch) = self.producer;
+        let mut topics = BTreeMap::<String, Vec<i32>>::new();
+        let mut sealed = Vec::new();
+        for (place, batches) in batches {
+            topics.entry(place.0.to_string()).or_default().push(place.1.cast_signed());
+            let sequence = self.sequences.entry(place.clone()).or_default();
+            let seal = |batch: BatchWriter| {
+                let base_sequence =
+                    Sequence(std::mem::replace(sequence, (*sequence + batch.records()) & i32::MAX as u32));
+                let (id, epoch) =
+                    (ProducerId(producer_id.cast_unsigned()), ProducerEpoch(producer_epoch.cast_unsigned()));
+                batch.finish(Attributes::OF_TRANSACTION, Some(BatchProducer { id, epoch, base_sequence }))
+            };
+            sealed.push((place, batches.into_iter().map(seal).collect()));
+        }
+        if !topics.is_empty() {
+            let request = AddPartitionsToTxnRequest {
+                v3_and_below_transactional_id: self.id.clone(),
+                v3_and_below_producer_id: producer_id,
+                v3_and_below_producer_epoch: producer_epoch,
+                v3_and_below_topics: topics
+                    .into_iter()
+                    .map(|(name, partitions)| AddPartitionsToTxnTopic { name, partitions })
+                    .collect(),
+            };
+            let code = |response: &AddPartitionsToTxnResponse| {
+                let results = response
+                    .results_by_topic_v3_and_below
+                    .iter()
+                    .flat_map(|topic| &topic.results_by_partition);
+                cause(results.map(|result| result.partition_error_code))
+            };
+            self.ask(To::Transactions, 3, request, until, code).await?;
+        }
+        try_join_all(sealed.into_iter().map(|(place, batches)| self.produce(place, batches, until))).await?;
+        for (committer, offsets) in offsets {
+            self.commit_offsets(committer, offsets, until).await?;
+        }
+        Ok(())
+    }
+
+    async fn produce(
+        &self,
+        (name, index): (Arc<str>, u32),
+        batches: Vec<Bytes>,
+        until: Instant,
+    ) -> Result<()> {
+        for batch in batches {
+            let partition_data =
+                vec![PartitionProduceData { index: index.cast_signed(), records: Some(batch) }];
+            let topic_data =
+                vec![TopicProduceData { name: Arc::clone(&name), partition_data, ..Default::default() }];
+            let timeout_ms = REQUEST_MAX.as_millis() as i32;
+            let request =
+                ProduceRequest { transactional_id: Some(self.id.clone()), acks: -1, timeout_ms, topic_data };
+            self.ask(To::Leader(&name, index), 11, request, until, |response| {
+                cause(
+                    response
+                        .responses
+                        .iter()
+                        .flat_map(|topic| &topic.partition_responses)
+                        .map(|told| told.error_code),
+                )
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn commit_offsets(
+        &self,
+        committer: Committer,
+        offsets: BTreeMap<(String, u32), u64>,
+        until: Instant,
+    ) -> Result<()> {
+        let ((group_id, member_id, generation_id), (producer_id, producer_epoch)) =
+            (committer, self.producer);
+        let request = AddOffsetsToTxnRequest {
+            transactional_id: self.id.clone(),
+            producer_id,
+            producer_epoch,
+            group_id: group_id.clone(),
+        };
+        self.ask(To::Transactions, 3, request, until, |response| response.error_code).await?;
+        let topic = |((name, index), next): ((String, u32), u64)| {
+            let (partition_index, committed_offset) = (index.cast_signed(), next.cast_signed());
+            let partitions = vec![TxnOffsetCommitRequestPartition {
+                partition_index,
+                committed_offset,
+                ..Default::default()
+            }];
+            TxnOffsetCommitRequestTopic { name, partitions }
+        };
+        let request = TxnOffsetCommitRequest {
+            transactional_id: self.id.clone(),
+            group_id: group_id.clone(),
+            producer_id,
+            producer_epoch,
+            generation_id,
+            member_id,
+            group_instance_id: None,
+            topics: offsets.into_iter().map(topic).collect(),
+        };
+        let code = |response: &TxnOffsetCommitResponse| {
+            cause(response.topics.iter().flat_map(|topic| &topic.partitions).map(|told| told.error_code))
+        };
+        self.ask(To::Group(&group_id), 3, request, until, code).await.map(drop)
+    }
+
+    fn node_of(&self, to: To<'_>, image: &Image) -> Option<NodeId> {
+        match to {
+            To::Transactions => image.slot_of_transaction(&self.id)?.coordinator,
+            To::Group(group) => image.slot_of_group(group)?.coordinator,
+            To::Leader(topic, index) => image.topic(topic)?.partition(PartitionIndex(index))?.leader,
+        }
+    }
+
+    /// Repeats a request until it succeeds, fails for good, or it is `until`. All of them may come twice.
+    async fn ask<C: Call<Response: Send> + Clone + Send + 'static>(
+        &self,
+        to: To<'_>,
+        version: i16,
+        request: C,
+        until: Instant,
+        code_of: impl Fn(&C::Response) -> i16,
+    ) -> Result<C::Response> {
+        let failed = |kind, why: &str| Error::new(kind, format!("transactional id {:?}: {why}", self.id));
+        loop {
+            let why = match self.node_of(to, &self.site.image()).and_then(|node| self.lines.get(&node)) {
+                Some(line) => match line.call(version..=version, 2 * REQUEST_MAX, request.clone()).await {
+                    Ok(response) => {
+                        match ErrorCode::ALL.iter().find(|code| code.wire() == code_of(&response)) {
+                            Some(ErrorCode::None) => return Ok(response),
+                            Some(code) if is_passing(*code) => format!("{code:?}"),
+                            Some(ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch) => {
+                                return Err(failed(ErrorKind::Invalid, "another writer has opened it since"));
+                            }
+                            code => {
+                                return Err(failed(
+                                    ErrorKind::Invalid,
+                                    &code.map_or("refused".into(), |code| format!("{code:?}")),
+                                ));
+                            }
+                        }
+                    }
+                    Err(why) => why.failure.message,
+                },
+                None => {
+                    // This creates the topic of transactions, if there is none yet.
+                    let find =
+                        FindCoordinatorRequest { key: self.id.clone(), key_type: 1, ..Default::default() };
+                    let _ = self.lines[&self.site.node].call(1..=3, REQUEST_MAX, find).await;
+                    "there is no leader or coordinator".into()
+                }
+            };
+            if self.site.has_stopped() {
+                return Err(Error::stopped());
+            }
+            if Instant::now() > until {
+                return Err(failed(ErrorKind::TimedOut, &why));
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+}
+
+/// Returns the error that has made the other parts of a request fail, or 0.
+fn cause(codes: impl Iterator<Item = i16>) -> i16 {
+    codes.max_by_key(|code| (*code != 0, *code != ErrorCode::OperationNotAttempted.wire())).unwrap_or(0)
+}
+
+fn is_passing(code: ErrorCode) -> bool {
+    use ErrorCode as E;
+    matches!(
+        code,
+        E::NotCoordinator
+            | E::CoordinatorNotAvailable
+            | E::CoordinatorLoadInProgress
+            | E::ConcurrentTransactions
+            | E::NotLeaderOrFollower
+            | E::UnknownTopicOrPartition
+            | E::RequestTimedOut
+            | E::NotEnoughReplicas
+            | E::NotEnoughReplicasAfterAppend
+    )
+}

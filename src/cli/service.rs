@@ -1,0 +1,328 @@
+//! `highwater service`: shows the replicated services of embedding programs, orders snapshots, and skips a bad command.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use highwater_services::wire::{Request, Response, Status};
+use highwater_shards::ids::NodeId;
+use highwater_shards::reactor::clock;
+use serde_json::json;
+
+use super::NodeArgs;
+use super::connect::Connection;
+use super::output::{Table, check_code, count, or_dash, printable, refused, show, size};
+use super::progress::Progress;
+use super::topic::{RESOURCE_TOPIC, leaders, metadata};
+use super::values::{Target, target};
+use crate::error::{ExitStatus, Failure};
+use crate::kafka::messages::cluster::{
+    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
+};
+use crate::kafka::messages::metadata::{MetadataResponse, MetadataResponseTopic};
+use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use crate::metadata::services::snapshots_of;
+use crate::metadata::topic_config::SKIPPED;
+use crate::runtime::services::Service;
+
+pub(super) const HELP: &str = "\
+Examples:
+  highwater service list
+  highwater service describe ledger
+  highwater service snapshot ledger
+  highwater service skip ledger:3 --offset 1017
+
+A service is part of a program that embeds the engine. `list` and `describe` end with status 1 if one has a problem.
+";
+
+/// The `config_operation` in IncrementalAlterConfigs that adds to a list.
+const APPEND: i8 = 2;
+/// A replica says how it is at once, so one that takes longer is left out.
+const DESCRIBE_MAX_S: u32 = 2;
+
+/// The subcommands of `highwater service`.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum ServiceCommand {
+    /// List the services, with the lag of their standbys, the age of their snapshots and their problems
+    List(NodeArgs),
+    /// Show each replica of a service
+    Describe(Chosen),
+    /// Take snapshots now, and wait until they are stored; the log is then trimmed behind them
+    Snapshot(Chosen),
+    /// Have all replicas skip the command that has stopped a partition; it then never takes effect
+    Skip(SkipArgs),
+}
+
+/// The partitions that a command concerns.
+#[derive(Debug, Args)]
+pub struct Chosen {
+    /// A service, or one of its partitions
+    #[arg(value_name = "SERVICE[:PARTITION]", value_parser = target)]
+    target: Target,
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+/// The arguments of `highwater service skip`.
+#[derive(Debug, Args)]
+pub struct SkipArgs {
+    #[command(flatten)]
+    chosen: Chosen,
+    /// The offset at which the partition has stopped
+    #[arg(long)]
+    offset: u64,
+}
+
+impl ServiceCommand {
+    /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
+    pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        match self {
+            Self::List(node) => list(node, out),
+            Self::Describe(chosen) => describe(chosen, out),
+            Self::Snapshot(chosen) => snapshot(chosen, out),
+            Self::Skip(args) => skip(args, out),
+        }
+    }
+}
+
+struct Cluster<'a> {
+    node: &'a NodeArgs,
+    metadata: MetadataResponse,
+    /// `None` stands for a node that cannot be reached.
+    connections: BTreeMap<i32, Option<Connection>>,
+}
+
+impl<'a> Cluster<'a> {
+    fn new(node: &'a NodeArgs) -> Result<Self, Failure> {
+        Ok(Self { node, metadata: metadata(&mut node.connect()?, None)?, connections: BTreeMap::new() })
+    }
+
+    fn services(&self) -> Vec<MetadataResponseTopic> {
+        let exists =
+            |name: String| self.metadata.topics.iter().any(|topic| topic.name.as_deref() == Some(&name));
+        let logs = self
+            .metadata
+            .topics
+            .iter()
+            .filter(|topic| topic.name.as_deref().map(snapshots_of).is_some_and(exists));
+        logs.cloned().collect()
+    }
+
+    fn find(&self, Target { topic: name, partition }: &Target) -> Result<MetadataResponseTopic, Failure> {
+        let found = self.services().into_iter().find(|topic| topic.name.as_deref() == Some(name));
+        let found = found.ok_or_else(|| {
+            refused(printable(&format!("there is no service `{name}`; `highwater service list` names them")))
+        })?;
+        match partition.filter(|index| found.partitions.iter().all(|of| of.partition_index != *index)) {
+            Some(_) => Err(refused(format!(
+                "the service has {}, counted from 0",
+                count(found.partitions.len(), "partition")
+            ))),
+            None => Ok(found),
+        }
+    }
+
+    fn ask(
+        &mut self,
+        broker: i32,
+        topic: &MetadataResponseTopic,
+        index: i32,
+        request: Request,
+    ) -> Result<Response, Failure> {
+        let node = NodeArgs { timeout_s: DESCRIBE_MAX_S, ..self.node.clone() };
+        let connect = || node.connect_to(&leaders(&self.metadata).find(|at| at.id == broker)?.address).ok();
+        let silent = || Failure::new(ExitStatus::Unreachable, format!("node {broker} does not answer"));
+        let connection = self.connections.entry(broker).or_insert_with(connect);
+        let partition_data = vec![PartitionProduceData { index, records: Some(request.encode(&[])) }];
+        let topic_data = vec![TopicProduceData {
+            name: topic.name.clone().unwrap_or_default(),
+            partition_data,
+            ..Default::default()
+        }];
+        let request =
+            ProduceRequest { acks: -1, timeout_ms: node.timeout_ms(), topic_data, ..Default::default() };
+        let response = connection
+            .as_mut()
+            .ok_or_else(silent)?
+            .call_up_to(9, 12, &request)
+            .inspect_err(|_| *connection = None)?;
+        let told = response
+            .responses
+            .iter()
+            .flat_map(|topic| &topic.partition_responses)
+            .next()
+            .ok_or_else(silent)?;
+        check_code(told.error_code, None).map(|()| Response::decode(&told.service_response).0)
+    }
+
+    fn status(&mut self, broker: i32, topic: &MetadataResponseTopic, index: i32) -> Option<Status> {
+        if let Ok(Response::Status(status)) = self.ask(broker, topic, index, Request::Describe) {
+            Some(*status)
+        } else {
+            None
+        }
+    }
+
+    fn summary(&mut self, topic: &MetadataResponseTopic) -> Service {
+        let id = |broker: i32| NodeId(broker.cast_unsigned());
+        let heard = topic.partitions.iter().map(|of| {
+            let replicas = of
+                .replica_nodes
+                .iter()
+                .map(|broker| (id(*broker), self.status(*broker, topic, of.partition_index)));
+            ((of.leader_id >= 0).then(|| id(of.leader_id)), replicas.collect())
+        });
+        Service::new(topic.name.as_deref().unwrap_or_default(), heard.collect(), clock::wall_ms())
+    }
+}
+
+fn age(ms: Option<i64>) -> String {
+    or_dash(ms.map(|ms| format!("{} s", ms / 1000)))
+}
+
+fn time(nanos: Option<u64>) -> String {
+    or_dash(nanos.map(|nanos| format!("{:.1?}", Duration::from_nanos(nanos))))
+}
+
+fn finish(out: &mut dyn Write, node: &NodeArgs, table: &str, services: &[Service]) -> Result<(), Failure> {
+    show(out, node.json, table, &json!(services))?;
+    let problems: Vec<_> =
+        services.iter().flat_map(|service| &service.problems).map(|words| printable(words)).collect();
+    if problems.is_empty() { Ok(()) } else { Err(refused(problems.join("\n"))) }
+}
+
+fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut cluster = Cluster::new(node)?;
+    let services: Vec<_> = cluster.services().iter().map(|topic| cluster.summary(topic)).collect();
+    let mut table = Table::figures(&["SERVICE", "PARTITIONS", "VERSION", "LAG", "OLDEST SNAPSHOT", "APPLY"]);
+    for of in &services {
+        let (name, partitions) = (printable(&of.name), of.partitions.to_string());
+        table.row([
+            name,
+            partitions,
+            or_dash(of.version),
+            or_dash(of.lag),
+            age(of.snapshot_age_ms),
+            time(of.apply_ns),
+        ]);
+    }
+    let text = if services.is_empty() { "there are no services\n".into() } else { table.render("") };
+    finish(out, node, &text, &services)
+}
+
+fn describe(Chosen { target, node }: &Chosen, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut cluster = Cluster::new(node)?;
+    let mut service = cluster.summary(&cluster.find(target)?);
+    service.replicas.retain(|of| target.partition.is_none_or(|index| index == of.partition.cast_signed()));
+    let mut table = Table::text(&[
+        "PARTITION",
+        "NODE",
+        "ROLE",
+        "STATE",
+        "VERSION",
+        "APPLIED",
+        "LAG",
+        "APPLY",
+        "SNAPSHOT",
+        "AGE",
+        "CLIENTS",
+        "TIMERS",
+        "OUTBOX",
+    ]);
+    for of in &service.replicas {
+        let figure = |text: fn(&Status) -> String| or_dash(of.status.as_ref().map(text));
+        table.row([
+            of.partition.to_string(),
+            of.node.to_string(),
+            if of.leads { "leader" } else { "standby" }.into(),
+            of.status.as_ref().map_or("silent".into(), |of| format!("{:?}", of.stage).to_lowercase()),
+            figure(|of| format!("{} of {}", of.version, of.program_version)),
+            figure(|of| of.applied.to_string()),
+            or_dash(of.lag),
+            time(of.apply_ns),
+            figure(|of| or_dash(of.snapshot.map(|saved| size(saved.bytes)))),
+            age(of.snapshot_age_ms),
+            figure(|of| of.sessions.to_string()),
+            figure(|of| of.timers.to_string()),
+            figure(|of| size(of.unshipped_bytes)),
+        ]);
+    }
+    finish(out, node, &table.render(""), &[service])
+}
+
+fn snapshot(Chosen { target, node }: &Chosen, out: &mut dyn Write) -> Result<(), Failure> {
+    let (mut cluster, mut taken, mut text) = (Cluster::new(node)?, Vec::new(), String::new());
+    let topic = cluster.find(target)?;
+    for of in
+        topic.partitions.iter().filter(|of| target.partition.is_none_or(|index| index == of.partition_index))
+    {
+        let (index, mut progress) = (of.partition_index, Progress::new());
+        let name = printable(&format!("{}:{index}", target.topic));
+        let mark = match cluster.ask(of.leader_id, &topic, index, Request::Snapshot)? {
+            Response::Marked(mark) => mark,
+            Response::Again(why) | Response::Refused(why) | Response::Stopped(why) => {
+                return Err(refused(format!("{name}: {}", printable(&why))));
+            }
+            _ => return Err(refused(format!("{name}: the node's answer is not known"))),
+        };
+        let saved = loop {
+            match cluster.status(of.leader_id, &topic, index).and_then(|status| status.snapshot) {
+                Some(saved) if saved.mark >= mark => break saved,
+                _ if progress.elapsed() > node.timeout() => {
+                    return Err(refused(format!(
+                        "{name}: the snapshot is not stored yet. A large one goes on, which `highwater service describe` \
+                         shows; a follower's log says if it was given up"
+                    )));
+                }
+                _ => progress.wait(&format!("waiting for the snapshot of {name}")),
+            }
+        };
+        text += &format!("{name}: stored {} at offset {}\n", size(saved.bytes), saved.mark);
+        taken.push(json!({ "partition": index, "offset": saved.mark, "bytes": saved.bytes }));
+    }
+    show(out, node.json, &text, &json!(taken))
+}
+
+fn skip(
+    SkipArgs { chosen: Chosen { target, node }, offset }: &SkipArgs,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let index = target
+        .partition
+        .ok_or_else(|| Failure::new(ExitStatus::Usage, "name the partition, as in ledger:3"))?;
+    let (mut cluster, name) = (Cluster::new(node)?, printable(&target.to_string()));
+    let service = cluster.summary(&cluster.find(target)?);
+    let replicas = service.replicas.iter().filter(|of| of.partition.cast_signed() == index);
+    let statuses: Vec<_> = replicas.filter_map(|of| Some((of.node, of.status.as_ref()?))).collect();
+    if statuses.iter().all(|(_, status)| status.poison != Some(*offset)) {
+        return Err(refused(format!(
+            "no replica of {name} has stopped at offset {offset}; see `highwater service describe`"
+        )));
+    }
+    if let Some((other, _)) = statuses.iter().find(|(_, status)| status.applied > *offset) {
+        return Err(refused(format!(
+            "node {other} has applied this command, and its caller may have the answer. Restart the other nodes with \
+             that node's program instead"
+        )));
+    }
+    let configs = vec![AlterableConfig {
+        name: SKIPPED.into(),
+        config_operation: APPEND,
+        value: Some(format!("{index}:{offset}")),
+    }];
+    let resources = vec![AlterConfigsResource {
+        resource_type: RESOURCE_TOPIC,
+        resource_name: target.topic.clone(),
+        configs,
+    }];
+    let answer =
+        node.connect()?.call(0, &IncrementalAlterConfigsRequest { resources, validate_only: false })?;
+    answer
+        .responses
+        .iter()
+        .try_for_each(|told| check_code(told.error_code, told.error_message.as_deref()))?;
+    let text = format!("{name} skips offset {offset}; its replicas build their state anew and go on\n");
+    show(out, node.json, &text, &json!({ "partition": index, "skipped": offset }))
+}

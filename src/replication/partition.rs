@@ -1,0 +1,54 @@
+//! One replica, as the tasks that append to it, fetch for it and serve it share it.
+
+use std::cell::{Cell, RefCell};
+use std::sync::OnceLock;
+
+use highwater_shards::time::Instant;
+use tokio::sync::{Mutex, Notify};
+
+use super::standing::{Progress, Standing};
+
+/// Returns the runtime's time, which a test may have stopped.
+pub(super) fn now() -> Instant {
+    thread_local!(static ORIGIN: OnceLock<tokio::time::Instant> = const { OnceLock::new() });
+    Instant::ZERO + ORIGIN.with(|origin| origin.get_or_init(tokio::time::Instant::now).elapsed())
+}
+
+pub(super) struct Partition<L> {
+    /// The epoch changes only under this lock.
+    pub log: Mutex<L>,
+    standing: RefCell<Standing>,
+    changed: Notify,
+    pub is_closed: Cell<bool>,
+}
+
+impl<L> Partition<L> {
+    pub fn new(log: L, standing: Standing) -> Self {
+        Self {
+            log: Mutex::new(log),
+            standing: RefCell::new(standing),
+            changed: Notify::new(),
+            is_closed: Cell::new(false),
+        }
+    }
+
+    pub fn look<T>(&self, look: impl FnOnce(&Standing) -> T) -> T {
+        look(&self.standing.borrow())
+    }
+
+    pub fn change<T>(&self, change: impl FnOnce(&mut Standing) -> T) -> T {
+        self.changed.notify_waiters();
+        change(&mut self.standing.borrow_mut())
+    }
+
+    pub fn is_in(&self, epoch: u32) -> bool {
+        !self.is_closed.get() && self.look(|of| of.progress.assignment.epoch == epoch)
+    }
+
+    /// Waits until `holds`, or the replica is closed.
+    pub async fn until(&self, holds: impl Fn(&Progress) -> bool) {
+        while !self.is_closed.get() && !self.look(|of| holds(&of.progress)) {
+            self.changed.notified().await;
+        }
+    }
+}

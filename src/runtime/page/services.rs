@@ -1,0 +1,57 @@
+//! The view of services.
+
+use futures_util::future::join_all;
+use highwater_services::wire::{Request, Response, Status};
+use highwater_shards::ids::{PartitionId, PartitionIndex};
+use highwater_shards::mail::{Answer, Op};
+use highwater_shards::reactor::clock;
+use serde_json::json;
+
+use super::query::Query;
+use super::{Local, Page, messages, off_core};
+use crate::metadata::image::Topic;
+use crate::metadata::services::Purpose;
+use crate::runtime::services::Service;
+
+impl Local {
+    pub(super) async fn services(&self) -> Vec<(PartitionId, Status)> {
+        let image = self.image();
+        let is_log = |id: &PartitionId| {
+            image.topic_by_id(id.topic).is_some_and(|topic| Purpose::of(topic) == Some(Purpose::Log))
+        };
+        let describe = |(partition, shard): (PartitionId, highwater_shards::ids::ShardId)| async move {
+            let op = Op::Call(Request::Describe.encode(&[]));
+            let answer = messages::run(self.gates.get(usize::from(shard.0))?, partition, op).await.ok()?;
+            let Answer::Called(Ok(response)) = answer else { return None };
+            let (Response::Status(status), _) = Response::decode(&response) else { return None };
+            Some((partition, *status))
+        };
+        let asked: Vec<_> = image.local_shards().filter(|(id, _)| is_log(id)).map(describe).collect();
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+}
+
+impl Page {
+    /// Returns all services, with the replicas of the one called `name`.
+    pub async fn services(&self, name: String) -> String {
+        let image = self.local.image();
+        let answers = self.ask_all(&image, Query::Services).await;
+        off_core(move || {
+            let (nodes, missing) = answers.decode::<std::collections::BTreeMap<PartitionId, Status>>();
+            let summary = |topic: &Topic| {
+                let heard = (0..).zip(&topic.partitions).map(|(index, state)| {
+                    let id = topic.partition_id(PartitionIndex(index));
+                    let status = |node| nodes.get(node).and_then(|all| all.get(&id)).cloned();
+                    (state.leader, state.replicas.iter().map(|node| (*node, status(node))).collect())
+                });
+                let mut service = Service::new(&topic.name, heard.collect(), clock::wall_ms());
+                service.replicas.retain(|_| service.name == name);
+                service
+            };
+            let logs = image.topics().filter(|topic| Purpose::of(topic) == Some(Purpose::Log));
+            json!({ "services": Vec::from_iter(logs.map(|topic| summary(topic))), "missing": missing })
+                .to_string()
+        })
+        .await
+    }
+}

@@ -1,0 +1,298 @@
+//! A client's calls or queries to one partition, from when they are made until they are answered.
+//!
+//! What is made while earlier groups are in flight forms the next group. After any failure, all groups without an answer
+//! are sent again in order, under their numbers.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::time::Instant;
+
+use crate::sessions::{IDLE_MS_MAX, WINDOW};
+use crate::wire::{Calls, FULL_BYTES, ITEMS_MAX, Request, Response, SessionId, Void, put_item};
+
+/// A group that is not full waits while so many are in flight.
+const EAGER: usize = 2;
+const BACKOFF_MIN: Duration = Duration::from_millis(1);
+const BACKOFF_MAX: Duration = Duration::from_millis(50);
+/// How long a request may go without any response before it is repeated.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// A client gives its session up well before the partition does. It could not tell an eviction from a lost answer.
+const IDLE_MAX: Duration = Duration::from_millis(IDLE_MS_MAX as u64 / 2);
+/// Stands for the number of a group in the token of [`Request::Open`].
+const OPENING: u32 = (1 << 16) - 1;
+/// With this, a token has 44 bits.
+const ROUNDS: u32 = 1 << 28;
+
+/// What a [`Caller`] sends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Mode {
+    /// Commands.
+    Calls,
+    /// Linearizable queries.
+    Queries,
+    /// Queries that any replica answers.
+    Stale,
+}
+
+/// Why a group has no answers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Failed {
+    /// What has happened.
+    pub why: Why,
+    /// The same in words.
+    pub words: String,
+    /// Whether its commands may take effect all the same.
+    pub is_doubtful: bool,
+}
+
+/// The kinds of [`Failed`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[expect(missing_docs, reason = "as in `Response`")]
+pub enum Why {
+    TimedOut,
+    Evicted,
+    Refused,
+    Stopped,
+}
+
+impl Void {
+    /// Returns the failure of the one command or query that has this in place of an answer.
+    pub fn failed(self) -> Failed {
+        let (words, is_doubtful) = match self {
+            Self::Unreadable => {
+                ("the service cannot read this, or has not reached the version that knows it", false)
+            }
+            Self::Skipped => ("an operator has skipped the command", false),
+            Self::Panicked => ("the query panicked; the node's log says where", false),
+            Self::TooLarge => {
+                ("the answers to one group of calls may have 8 MiB, and this one is left out", true)
+            }
+        };
+        Failed { why: Why::Refused, words: words.into(), is_doubtful }
+    }
+}
+
+struct Group<T> {
+    ticket: T,
+    items: Vec<u8>,
+    count: usize,
+    since: Instant,
+    sends: u32,
+    answers: Option<Bytes>,
+}
+
+impl<T> Group<T> {
+    fn is_full(&self) -> bool {
+        self.count == ITEMS_MAX || self.items.len() >= FULL_BYTES
+    }
+}
+
+/// `T` is what the driver needs to tell a group's callers of its end.
+pub struct Caller<T> {
+    mode: Mode,
+    nonce: u64,
+    timeout: Duration,
+    session: Option<SessionId>,
+    is_opening: bool,
+    /// The groups without an end, and the number of the first.
+    groups: VecDeque<Group<T>>,
+    number: u64,
+    /// How many of them were sent in this round. Responses to earlier rounds are ignored.
+    sent: usize,
+    round: u32,
+    rests_until: Option<Instant>,
+    backoff: Duration,
+    heard: Instant,
+    obstacle: String,
+    bytes: usize,
+    /// An earlier group's buffer.
+    spare: Vec<u8>,
+    ended: VecDeque<(T, Result<Bytes, Failed>)>,
+}
+
+impl<T> Caller<T> {
+    /// `nonce` must be random. A group fails if it has no answers after `timeout`.
+    pub fn new(mode: Mode, nonce: u64, timeout: Duration) -> Self {
+        Self {
+            mode,
+            nonce,
+            timeout,
+            session: None,
+            is_opening: false,
+            groups: VecDeque::new(),
+            number: 0,
+            sent: 0,
+            round: 0,
+            rests_until: None,
+            backoff: BACKOFF_MIN,
+            heard: Instant::ZERO,
+            obstacle: String::new(),
+            bytes: 0,
+            spare: Vec::new(),
+            ended: VecDeque::new(),
+        }
+    }
+
+    /// Returns the size of all that is not answered.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether all is answered.
+    pub fn is_idle(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// Adds a command or query. Returns its group's ticket, and its position there. `begin` is called for a new group,
+    /// and returns the time and a ticket. [`Self::poll_request`] may have something new if the position is 0.
+    pub fn push(&mut self, item: &[u8], begin: impl FnOnce() -> (Instant, T)) -> (&T, usize) {
+        if self.groups.back().is_none_or(|last| last.sends > 0 || last.is_full()) {
+            let (now, ticket) = begin();
+            if self.groups.is_empty() && now.since(std::mem::replace(&mut self.heard, now)) > IDLE_MAX {
+                self.forget_session();
+            }
+            let items = std::mem::take(&mut self.spare);
+            self.groups.push_back(Group { ticket, items, count: 0, since: now, sends: 0, answers: None });
+        }
+        let group = self.groups.back_mut().expect("there is one now");
+        put_item(&mut group.items, Ok(item));
+        self.bytes += 4 + item.len();
+        group.count += 1;
+        (&group.ticket, group.count - 1)
+    }
+
+    /// Returns the next request for the partition's leader, with a token of 44 bits for [`Self::on_response`].
+    pub fn poll_request(&mut self) -> Option<(u64, Bytes)> {
+        let token = |number: u32| u64::from(self.round) << 16 | u64::from(number);
+        if self.rests_until.is_some() || self.groups.is_empty() {
+            return None;
+        }
+        let calls =
+            |session| Calls { session, number: self.number + self.sent as u64, answered_below: self.number };
+        let request = match (self.mode, self.session) {
+            (Mode::Calls, Some(session)) => Request::Calls(calls(session)),
+            (Mode::Calls, None) if std::mem::replace(&mut self.is_opening, true) => return None,
+            (Mode::Calls, None) => return Some((token(OPENING), Request::Open(self.nonce).encode(&[]))),
+            (mode, _) => Request::Queries { is_stale: mode == Mode::Stale },
+        };
+        let group = self.groups.get_mut(self.sent)?;
+        if self.sent >= if group.is_full() || group.sends > 0 { WINDOW } else { EAGER } {
+            return None;
+        }
+        group.sends += 1;
+        self.sent += 1;
+        let number = (self.number + self.sent as u64 - 1) % u64::from(OPENING);
+        Some((token(number as u32), request.encode(&group.items)))
+    }
+
+    /// Handles a response. A driver that cannot deliver a request makes up a [`Response::Again`].
+    pub fn on_response(&mut self, now: Instant, token: u64, (response, items): (Response, Bytes)) {
+        if (token >> 16) as u32 != self.round {
+            return;
+        }
+        self.heard = now;
+        let opening = u64::from(OPENING);
+        let position = ((u64::from(token as u16) + opening - self.number % opening) % opening) as usize;
+        match response {
+            Response::Opened(session) => (self.session, self.is_opening) = (Some(session), false),
+            Response::Done if position < self.sent => {
+                self.groups[position].answers = Some(items);
+                while let Some(answers) = self.groups.front_mut().and_then(|first| first.answers.take()) {
+                    self.end_first(Ok(answers));
+                    (self.number, self.sent) = (self.number + 1, self.sent - 1);
+                }
+                self.backoff = BACKOFF_MIN;
+                self.obstacle.clear();
+            }
+            // The first group was not applied, so no later one was.
+            Response::Evicted if position == 0 && self.groups.front().is_some_and(|first| first.sends == 1) => {
+                self.groups.iter_mut().for_each(|group| group.sends = 0);
+                self.forget_session();
+            }
+            Response::Evicted if position == 0 => self.fail_sent(
+                Why::Evicted,
+                "the partition has ended this client's session, because it has too many or this one was away too long",
+            ),
+            Response::Refused(words) => self.fail_sent(Why::Refused, &words),
+            Response::Stopped(words) => self.fail_sent(Why::Stopped, &words),
+            other => {
+                if let Response::Again(words) = other {
+                    self.obstacle = words;
+                }
+                self.begin_round();
+                self.rests_until = Some(now + self.backoff);
+                self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
+            }
+        }
+    }
+
+    /// Sends all again without a pause, for example because the partition has a new leader.
+    pub fn begin_round(&mut self) {
+        (self.round, self.sent, self.is_opening, self.rests_until) =
+            ((self.round + 1) % ROUNDS, 0, false, None);
+        self.groups.iter_mut().for_each(|group| group.answers = None);
+    }
+
+    /// Returns since when no response has come, while one is due.
+    pub fn silent_since(&self) -> Option<Instant> {
+        (!self.groups.is_empty()).then_some(self.heard)
+    }
+
+    /// Returns when [`Self::on_timeout`] is due.
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let deadline = self.groups.front()?.since + self.timeout;
+        Some(deadline.min(self.rests_until.unwrap_or(self.heard + SILENCE_MAX)))
+    }
+
+    /// Repeats and gives up what is due.
+    pub fn on_timeout(&mut self, now: Instant) {
+        while self.groups.front().is_some_and(|first| first.since + self.timeout <= now) {
+            let obstacle =
+                if self.obstacle.is_empty() { "its leader does not answer" } else { &self.obstacle };
+            self.fail_sent(Why::TimedOut, &format!("no answer within {:?}: {obstacle}", self.timeout));
+        }
+        if self.rests_until.take_if(|until| *until <= now).is_some() || self.heard + SILENCE_MAX <= now {
+            self.heard = now;
+            self.begin_round();
+        }
+    }
+
+    /// Fails the first group and all that were sent. Nobody knows the session's next number then, so it is given up.
+    fn fail_sent(&mut self, why: Why, words: &str) {
+        let count = self.groups.iter().filter(|group| group.sends > 0).count().max(1).min(self.groups.len());
+        for _ in 0..count {
+            let sends = self.groups[0].sends;
+            let is_doubtful =
+                self.mode == Mode::Calls && sends > u32::from(why == Why::Refused && count == 1);
+            self.end_first(Err(Failed { why, words: words.to_owned(), is_doubtful }));
+        }
+        self.forget_session();
+    }
+
+    /// Fails every group.
+    pub fn fail_all(&mut self, why: Why, words: &str) {
+        while !self.groups.is_empty() {
+            self.fail_sent(why, words);
+        }
+    }
+
+    fn forget_session(&mut self) {
+        (self.session, self.number, self.nonce) = (None, 0, self.nonce.wrapping_add(1));
+        self.begin_round();
+    }
+
+    fn end_first(&mut self, outcome: Result<Bytes, Failed>) {
+        let Some(Group { ticket, mut items, .. }) = self.groups.pop_front() else { return };
+        self.bytes -= items.len();
+        items.clear();
+        self.spare = items;
+        self.ended.push_back((ticket, outcome));
+    }
+
+    /// Returns the next group that has ended, with the items of its answers.
+    pub fn poll_ended(&mut self) -> Option<(T, Result<Bytes, Failed>)> {
+        self.ended.pop_front()
+    }
+}

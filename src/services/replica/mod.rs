@@ -1,0 +1,409 @@
+//! One replica of one partition of a service. It runs on the core that owns the partition's log.
+//!
+//! Every replica applies what is committed (`following`). The leader also turns requests into entries (`requests`), and
+//! logs what time and other logs bring about (`duties`). After any input, call [`Replica::drive`] and take the outputs.
+
+mod duties;
+mod following;
+mod requests;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::ids::NodeId;
+use highwater_shards::mail::{Acks, Answer, Op};
+use highwater_shards::time::Instant;
+
+use crate::service::{Program, Turn};
+use crate::snapshot::{Load, Save};
+use crate::state::{Halt, State};
+use crate::wire::{Entry, Head, Response, Saved, Stage, Status, Target};
+
+/// How long an operation on a log may wait for its replicas.
+const OPERATION_MAX: Duration = Duration::from_secs(10);
+
+/// What a replica needs to know of its surroundings.
+#[derive(Clone, Copy)]
+pub struct Context<'a> {
+    /// The monotonic time.
+    pub now: Instant,
+    /// The node's clock, in ms since 1970.
+    pub wall_ms: i64,
+    /// Returns the number of partitions of an ordinary topic, if there is one of that name.
+    pub partitions_of: &'a dyn Fn(&str) -> Option<u32>,
+}
+
+/// What the metadata says of the partition.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Role {
+    /// Whether this node leads.
+    pub leads: bool,
+    /// The other replicas.
+    pub others: Vec<NodeId>,
+    /// Those of them that are in sync.
+    pub in_sync: Vec<NodeId>,
+    /// The offsets that an operator has told all replicas to skip.
+    pub skipped: Vec<u64>,
+}
+
+/// Where an operation runs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Place {
+    /// This replica's log.
+    Own,
+    /// Another node's replica of this partition.
+    Node(NodeId),
+    /// The leader of a partition of this service.
+    Partition(u32),
+    /// The leader of the partition that holds this one's snapshots.
+    Snapshots,
+    /// The leader of a partition of an ordinary topic.
+    Topic(String, u32),
+}
+
+/// What the driver has to do. `C` is its address of a caller.
+pub enum Output<C> {
+    /// Sends a response.
+    Respond(C, Bytes),
+    /// Runs an operation, and passes its answer to [`Replica::on_answer`] with this ticket.
+    Run(u32, Place, Op),
+    /// Gets a new producer id for [`Replica::on_producer`].
+    NewProducer(u32),
+    /// Saves the state on another thread, for [`Replica::on_done`].
+    Save(Save),
+    /// Loads a state on another thread, for [`Replica::on_done`].
+    Load(Load),
+    /// Frees a state on another thread, because a large one takes long.
+    Free(Box<State>),
+}
+
+/// The results of work on another thread.
+pub enum Done {
+    /// The state of [`Output::Save`] is back. [`Self::Saved`] follows.
+    Returned(Box<State>),
+    /// The snapshot has its digest, and is stored if that was asked for.
+    Saved(Result<Saved, String>),
+    /// Ends [`Output::Load`].
+    Loaded(Result<Box<State>, String>),
+}
+
+enum Phase {
+    /// There is no state. The next one begins at offset 0.
+    Blank,
+    Loading,
+    Applying(Box<State>),
+    /// The state is lent out. Setting the flag brings it back early.
+    Saving(Arc<AtomicBool>),
+    /// Like `Saving`, but the state will be of no use.
+    Outdated,
+    Stopped(Halt),
+}
+
+/// Identifies the entry whose effect a caller waits for. Any copy of it in the log will do.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Awaited {
+    Open(u64),
+    Calls(u64, u64),
+    Messages(u32, u64),
+}
+
+impl Awaited {
+    fn of(entry: &Entry) -> Option<Self> {
+        match *entry {
+            Entry::Open(nonce) => Some(Self::Open(nonce)),
+            Entry::Calls(calls) => {
+                Some(Self::Calls(calls.session.offset ^ calls.session.nonce, calls.number))
+            }
+            Entry::Messages(source, number) => Some(Self::Messages(source, number)),
+            _ => None,
+        }
+    }
+}
+
+/// Work that a replica begins by itself. One of each kind is under way at a time.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Duty {
+    Timers,
+    Ship(Target),
+    Mark,
+    Trim,
+    Upgrade,
+    Report,
+}
+
+/// A duty is not begun again before `until`, unless the log is applied beyond `past`.
+#[derive(Debug)]
+struct Busy {
+    until: Instant,
+    past: Option<u64>,
+    /// The operations of this attempt that have not succeeded yet.
+    waiting: Vec<u32>,
+}
+
+/// What is to happen with the answer to an operation.
+enum Task<C> {
+    Request(Awaited),
+    Barrier(Vec<(C, Bytes)>),
+    /// The caller only waits for the commit.
+    Commit(C),
+    /// The entry that ends a duty is being appended.
+    Logged(Duty),
+    /// A step of a duty. The entry is appended once all steps of the attempt have succeeded.
+    Step(Duty, Option<Entry>),
+}
+
+/// See the module.
+pub struct Replica<C> {
+    program: Arc<Program>,
+    node: NodeId,
+    role: Role,
+    phase: Phase,
+    turn: Turn,
+    /// The figures for operators. `applied` and `version` also stand in for a state that is lent out.
+    status: Status,
+    digest: u64,
+    /// `(offset, digest)` after each entry that no leader's digest has confirmed yet.
+    digests: VecDeque<(u64, u64)>,
+    /// Whether the state has reached the high watermark since it was made or loaded.
+    is_current: bool,
+    /// The ticket of the read or watch, or else when to read next.
+    reading: Result<u32, Instant>,
+    is_saving: bool,
+    unreported: Option<Saved>,
+    /// The marks of the snapshots for which both logs are being trimmed, and are trimmed.
+    trimming_below: u64,
+    trimmed_below: u64,
+    /// The first proof that the service is not deterministic.
+    difference: Option<String>,
+    /// Why the last attempt of a duty has failed, or without one, why the state cannot be built.
+    obstacles: BTreeMap<Option<Duty>, String>,
+    /// Each caller with the ticket of its append.
+    waiters: BTreeMap<Awaited, (C, u32)>,
+    /// Queries that wait for the next barrier, and those that wait for theirs to be applied.
+    queries: Vec<(C, Bytes)>,
+    barriers: VecDeque<(u64, Vec<(C, Bytes)>)>,
+    has_barrier: bool,
+    duties: BTreeMap<Duty, Busy>,
+    tasks: BTreeMap<u32, Task<C>>,
+    last_ticket: u32,
+    outputs: VecDeque<Output<C>>,
+}
+
+impl<C> fmt::Display for Replica<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "service {}:{}", self.program.name, self.turn.index)
+    }
+}
+
+impl<C> Replica<C> {
+    /// Returns a replica that has applied nothing.
+    pub fn new(program: &Arc<Program>, node: NodeId, index: u32, partitions: u32) -> Self {
+        Self {
+            program: Arc::clone(program),
+            node,
+            role: Role::default(),
+            phase: Phase::Blank,
+            turn: Turn { index, partitions, ..Turn::default() },
+            status: Status { program_version: program.version, ..Status::default() },
+            digest: 0,
+            digests: VecDeque::new(),
+            is_current: false,
+            reading: Err(Instant::ZERO),
+            is_saving: false,
+            unreported: None,
+            trimming_below: 0,
+            trimmed_below: 0,
+            difference: None,
+            obstacles: BTreeMap::new(),
+            waiters: BTreeMap::new(),
+            queries: Vec::new(),
+            barriers: VecDeque::new(),
+            has_barrier: false,
+            duties: BTreeMap::new(),
+            tasks: BTreeMap::new(),
+            last_ticket: 0,
+            outputs: VecDeque::new(),
+        }
+    }
+
+    /// Handles new metadata.
+    pub fn set_role(&mut self, role: Role) {
+        let old = std::mem::replace(&mut self.role, role);
+        let reached = match &self.phase {
+            Phase::Stopped(_) => u64::MAX,
+            _ => self.status.applied,
+        };
+        if self.role.skipped.iter().any(|offset| *offset < reached && !old.skipped.contains(offset)) {
+            self.start_over();
+        }
+        if old.leads != self.role.leads {
+            self.let_go("the partition's leader has changed");
+            if let (Phase::Saving(is_called_off), true) = (&self.phase, self.role.leads) {
+                is_called_off.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Tells all callers to try again, and forgets all operations. The replica can go on at another core after that.
+    pub fn let_go(&mut self, why: &str) {
+        self.dismiss(&Response::Again(why.to_owned()));
+    }
+
+    fn dismiss(&mut self, response: &Response) {
+        let mut queries = std::mem::take(&mut self.queries);
+        queries.extend(self.barriers.drain(..).flat_map(|(_, queries)| queries));
+        let mut callers: Vec<C> =
+            std::mem::take(&mut self.waiters).into_values().map(|(caller, _)| caller).collect();
+        for task in std::mem::take(&mut self.tasks).into_values() {
+            match task {
+                Task::Barrier(more) => queries.extend(more),
+                Task::Commit(caller) => callers.push(caller),
+                _ => {}
+            }
+        }
+        let response = response.encode();
+        let callers = callers.into_iter().chain(queries.into_iter().map(|(caller, _)| caller));
+        self.outputs.extend(callers.map(|caller| Output::Respond(caller, response.clone())));
+        self.duties.clear();
+        self.obstacles.clear();
+        (self.has_barrier, self.reading) = (false, Err(Instant::ZERO));
+    }
+
+    /// Gives up the state and the callers, before the replica is dropped or builds its state anew.
+    pub fn start_over(&mut self) {
+        match &self.phase {
+            Phase::Saving(is_called_off) => {
+                is_called_off.store(true, Ordering::Relaxed);
+                self.phase = Phase::Outdated;
+            }
+            Phase::Loading | Phase::Outdated => {}
+            _ => self.enter(Phase::Blank),
+        }
+        self.let_go("the replica builds its state anew");
+    }
+
+    fn enter(&mut self, phase: Phase) {
+        if let Phase::Applying(state) = std::mem::replace(&mut self.phase, phase) {
+            self.outputs.push_back(Output::Free(state));
+        }
+        self.is_current = false;
+        self.digests.clear();
+        self.note_progress();
+    }
+
+    fn note_progress(&mut self) {
+        if let Phase::Applying(state) = &self.phase {
+            let own = &state.own;
+            (self.status.applied, self.status.version, self.digest) =
+                (own.next, own.books.version, own.digest);
+            self.status.snapshot = own.snapshot;
+        }
+    }
+
+    /// Handles the answer to an [`Output::Run`].
+    pub fn on_answer(&mut self, cx: Context<'_>, ticket: u32, answer: Answer) {
+        if self.reading == Ok(ticket) {
+            return self.on_read(cx, answer);
+        }
+        match self.tasks.remove(&ticket) {
+            Some(Task::Logged(duty)) => self.on_logged(cx, ticket, duty, &answer),
+            Some(Task::Step(duty, then)) => self.on_step(cx, ticket, duty, then, answer),
+            Some(task) => self.on_appended(ticket, task, &answer),
+            None => {}
+        }
+    }
+
+    /// Begins what is due, and returns when more will be.
+    pub fn drive(&mut self, cx: Context<'_>) -> Option<Instant> {
+        let read_at = self.read_on(cx);
+        self.serve_queries(cx);
+        read_at.into_iter().chain(self.do_duties(cx)).min()
+    }
+
+    /// Returns the next thing to do.
+    pub fn poll_output(&mut self) -> Option<Output<C>> {
+        self.outputs.pop_front()
+    }
+
+    /// Counts time that [`Self::on_answer`] has taken to apply records.
+    pub fn add_apply_time(&mut self, time: Duration) {
+        self.status.apply_ns = self.status.apply_ns.saturating_add(time.as_nanos() as u64);
+    }
+
+    /// Returns the figures for operators.
+    pub fn status(&self) -> Status {
+        let problem = self.difference.as_ref().or(self.obstacles.values().next()).cloned();
+        let mut status = Status { problem, ..self.status.clone() };
+        status.stage = match &self.phase {
+            Phase::Applying(state) => {
+                let (books, (to_partitions, to_topics)) =
+                    (&state.own.books, state.own.books.unshipped_bytes());
+                (status.sessions, status.timers) =
+                    (state.own.sessions.len() as u64, books.timers.len() as u64);
+                status.unshipped_bytes = (to_partitions + to_topics) as u64;
+                if self.is_current { Stage::Running } else { Stage::Replaying }
+            }
+            Phase::Blank | Phase::Outdated => Stage::Replaying,
+            Phase::Loading => Stage::Loading,
+            Phase::Saving(_) => Stage::Saving,
+            Phase::Stopped(halt) => {
+                (status.poison, status.problem) = (halt.poison, Some(self.explain(halt)));
+                Stage::Stopped
+            }
+        };
+        status
+    }
+
+    fn explain(&self, Halt { poison, why }: &Halt) -> String {
+        let Some(offset) = poison else { return format!("{self} has stopped on node {}: {why}", self.node) };
+        format!(
+            "{self} has stopped at offset {offset}: {why}. Restart its nodes with a program that can apply this, or \
+             give it up with `highwater service skip {}:{} --offset {offset}`",
+            self.program.name, self.turn.index
+        )
+    }
+
+    pub(crate) fn state(&self) -> Option<&State> {
+        if let Phase::Applying(state) = &self.phase { Some(state) } else { None }
+    }
+
+    fn new_ticket(&mut self) -> u32 {
+        self.last_ticket = self.last_ticket.wrapping_add(1);
+        self.last_ticket
+    }
+
+    fn run(&mut self, place: Place, op: Op, task: Task<C>) -> u32 {
+        let ticket = self.new_ticket();
+        self.tasks.insert(ticket, task);
+        self.outputs.push_back(Output::Run(ticket, place, op));
+        ticket
+    }
+
+    fn head(&self, entry: Entry) -> Head {
+        Head { version: self.program.version, check: (self.status.applied, self.digest), entry }
+    }
+
+    /// Appends an entry that has no values.
+    fn log(&mut self, cx: Context<'_>, entry: Entry, task: Task<C>) -> u32 {
+        let batch = self.head(entry).encode(cx.wall_ms, 0, std::iter::empty());
+        self.run(Place::Own, append(cx, batch), task)
+    }
+
+    fn respond(&mut self, caller: C, response: &Response) {
+        self.outputs.push_back(Output::Respond(caller, response.encode()));
+    }
+}
+
+fn append(cx: Context<'_>, records: Bytes) -> Op {
+    Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_MAX, records }
+}
+
+/// Returns the offset of a committed entry, or why the append has failed.
+fn offset_of(answer: &Answer) -> Result<u64, String> {
+    let Answer::Appended(appended) = answer else { unreachable!("an append is answered with its outcome") };
+    appended.map(|at| at.base_offset.0).map_err(|error| error.to_string())
+}

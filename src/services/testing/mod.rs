@@ -1,0 +1,254 @@
+//! Runs a service on three nodes in one thread, in virtual time, under faults that follow from a seed.
+
+mod log;
+#[cfg(test)]
+mod tests;
+mod world;
+
+use std::any::Any;
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::batch::parse_header;
+use highwater_shards::time::Instant;
+use rkyv::util::AlignedVec;
+
+use self::log::Log;
+use self::world::{NODES, Return, World};
+use crate::caller::{Caller, Failed, Mode};
+use crate::keys::Key;
+use crate::message::{Message, Reply as _};
+use crate::service::{Program, Service};
+use crate::wire::{Items, Request, Response, Stage, records};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// How often the client looks at its timers and at who leads.
+const TICK: Duration = Duration::from_millis(10);
+/// One thing goes wrong in so many ticks.
+const TICKS_PER_FAULT: u64 = 25;
+const SILENCE_MAX: Duration = Duration::from_millis(500);
+
+/// Identifies a call or query of a [`Simulation`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct CallId(usize);
+
+struct Lane {
+    /// A group's ticket is its index in `groups`.
+    caller: Caller<usize>,
+    /// Where the client believes the leader to be.
+    node: usize,
+}
+
+/// A cluster of three nodes that run one service, and a client.
+///
+/// While it runs, nodes crash, are cut off and change their clocks, leaders change, messages are late or lost, and
+/// snapshots are taken and loaded. The same seed and calls give the same run.
+#[non_exhaustive]
+pub struct Simulation<S> {
+    world: World,
+    /// For each partition the lane of its calls, and then that of its queries.
+    lanes: Vec<Lane>,
+    /// The group of each call, and its position there.
+    calls: Vec<(usize, usize)>,
+    groups: Vec<Option<Result<Bytes, Failed>>>,
+    next_tick: Instant,
+    service: PhantomData<S>,
+}
+
+impl<S: Service> Simulation<S> {
+    /// Starts the cluster. `make` returns the first state of a partition.
+    ///
+    /// # Panics
+    /// If `partitions` is 0.
+    pub fn new(seed: u64, partitions: u32, make: impl Fn() -> S + Send + Sync + 'static) -> Self {
+        assert!(partitions > 0, "a service needs a partition");
+        let lane = |mode| Lane { caller: Caller::new(mode, seed, TIMEOUT), node: 0 };
+        Self {
+            world: World::new(Program::new("simulated", make), partitions as usize, seed),
+            lanes: (0..partitions).flat_map(|_| [Mode::Calls, Mode::Queries].map(lane)).collect(),
+            calls: Vec::new(),
+            groups: Vec::new(),
+            next_tick: Instant::ZERO,
+            service: PhantomData,
+        }
+    }
+
+    /// Creates a topic to which the service emits, or gives it more partitions.
+    pub fn create_topic(&mut self, name: &str, partitions: u32) {
+        let logs = self.world.topics.entry(name.to_owned()).or_default();
+        logs.resize_with(logs.len().max(partitions.max(1) as usize), Log::default);
+    }
+
+    /// Returns a number below `bound` that follows from the seed, for a test's own choices.
+    pub fn random(&mut self, bound: u64) -> u64 {
+        self.world.below(bound)
+    }
+
+    /// Begins a call. Calls to one partition are applied in their order.
+    pub fn call(&mut self, key: impl Key, command: &S::Command) -> CallId {
+        self.push(&key, 0, command)
+    }
+
+    /// Begins a linearizable query.
+    pub fn query(&mut self, key: impl Key, query: &S::Query) -> CallId {
+        self.push(&key, 1, query)
+    }
+
+    fn push(&mut self, key: &dyn Key, mode: usize, message: &impl Message) -> CallId {
+        let lane = 2 * key.partition(self.world.logs.len() as u32) as usize + mode;
+        let mut encoded = AlignedVec::new();
+        message.encode(&mut encoded);
+        let (group, position) = self.lanes[lane].caller.push(&encoded, || {
+            self.groups.push(None);
+            (self.world.now, self.groups.len() - 1)
+        });
+        self.calls.push((*group, position));
+        self.serve(lane);
+        CallId(self.calls.len() - 1)
+    }
+
+    /// Returns the answer, or why there will be none. Returns `None` while the call is under way.
+    pub fn answer(&self, call: CallId) -> Option<Result<S::Answer, String>> {
+        let (group, position) = self.calls[call.0];
+        let items = self.groups[group].clone()?.map_err(|failed| failed.words);
+        Some(items.and_then(|items| {
+            let item = Items(&items)
+                .nth(position)
+                .expect("each call has one")
+                .map_err(|void| void.failed().words)?;
+            S::Answer::decode(item, &mut AlignedVec::new()).ok_or_else(|| "the answer cannot be read".into())
+        }))
+    }
+
+    /// Lets virtual time pass, with faults.
+    pub fn run_for(&mut self, time: Duration) {
+        let until = self.world.now + time;
+        while self.world.now < until {
+            self.world.run(until.min(self.next_tick));
+            for (lane, token, response) in std::mem::take(&mut self.world.responses) {
+                let response = Response::decode(&response);
+                if matches!(response.0, Response::Again(_)) {
+                    self.lanes[lane].node = self.world.leaders[lane / 2];
+                }
+                self.lanes[lane].caller.on_response(self.world.now, token, response);
+                self.serve(lane);
+            }
+            if self.next_tick <= self.world.now {
+                self.tick();
+            }
+        }
+    }
+
+    fn tick(&mut self) {
+        let now = self.world.now;
+        self.next_tick = now + TICK;
+        if self.world.is_hostile && self.world.below(TICKS_PER_FAULT) == 0 {
+            self.world.disturb();
+        }
+        for index in 0..self.lanes.len() {
+            let (lane, leader) = (&mut self.lanes[index], self.world.leaders[index / 2]);
+            if lane.node != leader
+                && lane.caller.silent_since().is_some_and(|since| since + SILENCE_MAX < now)
+            {
+                lane.node = leader;
+                lane.caller.begin_round();
+            }
+            lane.caller.on_timeout(now);
+            self.serve(index);
+        }
+    }
+
+    fn serve(&mut self, index: usize) {
+        let lane = &mut self.lanes[index];
+        while let Some((token, frame)) = lane.caller.poll_request() {
+            self.world.request(lane.node, index / 2, frame, Return::Client(index, token));
+        }
+        while let Some((group, outcome)) = lane.caller.poll_ended() {
+            self.groups[group] = Some(outcome);
+        }
+    }
+
+    /// Stops the faults until all calls are answered and all messages and records have arrived. Then takes snapshots,
+    /// restarts two nodes, and compares the states of all three. Timers that are not due by then stay set.
+    ///
+    /// # Errors
+    /// When the service has panicked, is not deterministic, does not load what it has saved, or never comes to rest.
+    pub fn settle(&mut self) -> Result<(), String> {
+        self.world.is_hostile = false;
+        let outcome = self.check();
+        self.world.is_hostile = true;
+        outcome
+    }
+
+    fn check(&mut self) -> Result<(), String> {
+        self.rest()?;
+        (0..self.world.logs.len()).for_each(|partition| self.world.order(partition, Request::Snapshot, &[]));
+        self.rest()?;
+        // One node keeps its state, so that later calls show what a snapshot has left out.
+        for node in 0..NODES - 1 {
+            self.world.crash(node);
+            self.rest()?;
+            for partition in 0..self.world.logs.len() {
+                let saved = self.world.nodes.each_ref().map(|node| {
+                    let mut bytes = Vec::new();
+                    node.seats[partition]
+                        .replica
+                        .state()
+                        .and_then(|state| state.save(&mut bytes).ok())
+                        .map(|()| bytes)
+                });
+                if saved.iter().any(|other| other.is_none() || *other != saved[0]) {
+                    return Err(format!(
+                        "the replicas of partition {partition} have different states after one has restarted: `save` \
+                         fails, `load` does not restore all of it, or the service is not deterministic"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn rest(&mut self) -> Result<(), String> {
+        let until = self.world.now + 2 * TIMEOUT;
+        (0..NODES).for_each(|node| self.world.heal(node));
+        self.run_for(4 * SILENCE_MAX);
+        loop {
+            self.world.look_for_problems();
+            self.world.problem.take().map_or(Ok(()), Err)?;
+            let seats = self.world.nodes.iter().flat_map(|node| node.seats.iter().zip(&self.world.logs));
+            let mut states = seats.map(|(seat, log)| (seat.replica.status(), log.end));
+            let restless = states
+                .find(|(of, end)| of.stage != Stage::Running || of.applied < *end || of.unshipped_bytes > 0);
+            if restless.is_none() && self.lanes.iter().all(|lane| lane.caller.is_idle()) {
+                return Ok(());
+            }
+            if self.world.now > until {
+                let why = restless.and_then(|(status, _)| status.problem);
+                return Err(format!(
+                    "the service does not come to rest: {}",
+                    why.as_deref().unwrap_or("it keeps sending")
+                ));
+            }
+            self.run_for(TICK);
+        }
+    }
+
+    /// Returns the state of a partition, on a node that has loaded it from a snapshot.
+    ///
+    /// # Panics
+    /// Unless [`Self::settle`] has just succeeded.
+    pub fn state(&self, partition: u32) -> &S {
+        let state = self.world.nodes[0].seats.get(partition as usize).and_then(|seat| seat.replica.state());
+        let machine: &dyn Any = &*state.expect("the simulation is settled, and has this partition").machine;
+        machine.downcast_ref().expect("the world runs this service")
+    }
+
+    /// Returns the key and value of each record in a topic, partition by partition.
+    pub fn emitted(&self, topic: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let batches = self.world.topics.get(topic).into_iter().flatten().flat_map(|log| log.batches.values());
+        let all = batches.flat_map(|batch| records(&parse_header(batch).expect("it was appended"), batch));
+        all.map(|record| (record.key.unwrap_or_default().to_vec(), record.value.unwrap_or_default().to_vec()))
+            .collect()
+    }
+}

@@ -1,0 +1,416 @@
+//! Three nodes with the replicas of one service, in virtual time.
+//!
+//! The replicas are the ones that nodes run. The logs beneath them are a model, which does all that a real log may do to
+//! its users: it is slow, refuses, commits without saying so, and lets a deposed leader believe that it leads.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::ids::NodeId;
+use highwater_shards::mail::{Answer, Op, PartitionError};
+use highwater_shards::time::Instant;
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
+
+use super::log::{Log, Unsteady};
+use crate::replica::{Context, Done, Output, Place, Replica, Role};
+use crate::service::Program;
+use crate::snapshot::{self, Load, Save};
+use crate::wire::{Request, Response, Saved, Stage};
+
+pub(super) const NODES: usize = 3;
+const EPOCH_MS: i64 = 1_800_000_000_000;
+
+/// One life of a replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Address {
+    node: usize,
+    life: u64,
+    partition: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Return {
+    Nobody,
+    /// The client's lane and token.
+    Client(usize, u64),
+    Replica(Address, u32),
+}
+
+enum Event {
+    Request(usize, usize, Bytes, Return),
+    Response(Return, Bytes),
+    Run(Address, u32, Place, Op),
+    Answer(Address, u32, Answer),
+    Producer(Address, u32),
+    /// The node hears of the partition's leader and high watermark.
+    Learn(usize, usize),
+    Wake(Address),
+    Save(Address, Save),
+    Store(Address, Saved, Vec<u8>),
+    Load(Address, Load),
+    Elect(usize),
+    Heal(usize),
+}
+
+pub(super) struct Seat {
+    pub replica: Replica<Return>,
+    known: u64,
+    watch: Option<(u32, u64)>,
+    wake: Option<Instant>,
+    /// Operations on the own log keep their order.
+    last_run: Instant,
+}
+
+#[derive(Default)]
+pub(super) struct Node {
+    /// Empty while the node is down.
+    pub seats: Vec<Seat>,
+    life: u64,
+    is_cut_off: bool,
+    skew_ms: i64,
+}
+
+pub(super) struct World {
+    program: Arc<Program>,
+    random: Xoshiro256PlusPlus,
+    pub now: Instant,
+    events: BTreeMap<(Instant, u64), Event>,
+    count: u64,
+    pub is_hostile: bool,
+    pub nodes: [Node; NODES],
+    pub leaders: Vec<usize>,
+    pub logs: Vec<Log>,
+    shelves: Vec<Log>,
+    pub topics: BTreeMap<String, Vec<Log>>,
+    pub skipped: Vec<(usize, u64)>,
+    pub responses: Vec<(usize, u64, Bytes)>,
+    /// The first thing that a replica has reported about the service.
+    pub problem: Option<String>,
+    pub loads: u64,
+}
+
+impl World {
+    pub fn new(program: Program, partitions: usize, seed: u64) -> Self {
+        let logs = || std::iter::repeat_with(Log::default).take(partitions).collect();
+        let mut world = Self {
+            program: Arc::new(program),
+            random: Xoshiro256PlusPlus::seed_from_u64(seed),
+            now: Instant::ZERO,
+            events: BTreeMap::new(),
+            count: 0,
+            is_hostile: true,
+            nodes: Default::default(),
+            leaders: (0..partitions).map(|partition| partition % NODES).collect(),
+            logs: logs(),
+            shelves: logs(),
+            topics: BTreeMap::new(),
+            skipped: Vec::new(),
+            responses: Vec::new(),
+            problem: None,
+            loads: 0,
+        };
+        (0..NODES).for_each(|node| world.heal(node));
+        world
+    }
+
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.random.next_u64() % bound.max(1)
+    }
+
+    fn is_unlucky(&mut self, one_in: u64) -> bool {
+        self.is_hostile && self.below(one_in) == 0
+    }
+
+    /// Returns when a message arrives. A few take longer than any retry.
+    fn arrival(&mut self) -> Instant {
+        let micros_max = if self.is_unlucky(200) { 3_000_000 } else { 1000 };
+        self.now + Duration::from_micros(20 + self.below(micros_max))
+    }
+
+    fn at(&mut self, time: Instant, event: Event) {
+        self.count += 1;
+        self.events.insert((time, self.count), event);
+    }
+
+    fn soon(&mut self, event: Event) {
+        let time = self.arrival();
+        self.at(time, event);
+    }
+
+    fn within(&mut self, millis: u64, event: Event) {
+        let time = self.now + Duration::from_millis(self.below(millis));
+        self.at(time, event);
+    }
+
+    pub fn request(&mut self, node: usize, partition: usize, frame: Bytes, to: Return) {
+        self.soon(Event::Request(node, partition, frame, to));
+    }
+
+    /// Sends a request of an operator, who does not wait for its response.
+    pub fn order(&mut self, partition: usize, request: Request, items: &[u8]) {
+        self.request(self.leaders[partition], partition, request.encode(items), Return::Nobody);
+    }
+
+    fn is_reachable(&self, node: usize) -> bool {
+        !self.nodes[node].seats.is_empty() && !self.nodes[node].is_cut_off
+    }
+
+    /// Lets one thing go wrong.
+    pub fn disturb(&mut self) {
+        let (node, partition) =
+            (self.below(NODES as u64) as usize, self.below(self.logs.len() as u64) as usize);
+        match self.below(12) {
+            0 | 1 => self.crash(node),
+            2 | 3 => {
+                self.nodes[node].is_cut_off = true;
+                self.after_loss(node);
+            }
+            4 => {
+                self.leaders[partition] = node;
+                self.within(50, Event::Elect(partition));
+            }
+            5 => self.nodes[node].skew_ms = self.below(4000) as i64 - 2000,
+            6 => {
+                let address = Address { node, life: self.nodes[node].life, partition };
+                self.with(address, |replica, _| replica.let_go("the partition moves to another core"));
+            }
+            7 if self.below(4) == 0 => (0..NODES).for_each(|node| self.crash(node)),
+            _ => self.order(partition, Request::Snapshot, &[]),
+        }
+    }
+
+    pub fn crash(&mut self, node: usize) {
+        self.look_for_problems();
+        self.nodes[node].seats.clear();
+        self.after_loss(node);
+    }
+
+    fn after_loss(&mut self, node: usize) {
+        (0..self.logs.len()).for_each(|partition| self.within(300, Event::Elect(partition)));
+        self.within(1500, Event::Heal(node));
+    }
+
+    pub fn heal(&mut self, node: usize) {
+        let (count, own) = (self.logs.len(), &mut self.nodes[node]);
+        own.is_cut_off = false;
+        if own.seats.is_empty() {
+            own.life += 1;
+            let replica = |index| Replica::new(&self.program, NodeId(node as u32), index, count as u32);
+            let seat = |replica| Seat { replica, known: 0, watch: None, wake: None, last_run: Instant::ZERO };
+            own.seats = (0..count as u32).map(replica).map(seat).collect();
+        }
+        (0..count).for_each(|partition| self.soon(Event::Elect(partition)));
+    }
+
+    pub fn look_for_problems(&mut self) {
+        for seat in self.nodes.iter().flat_map(|node| &node.seats) {
+            let status = seat.replica.status();
+            let is_lasting = |words: &String| {
+                status.stage == Stage::Stopped
+                    || words.contains("not deterministic")
+                    || words.contains("cannot load")
+            };
+            self.problem = self.problem.take().or(status.problem.clone().filter(is_lasting));
+        }
+    }
+
+    /// Handles all events up to `until`, but returns early when the client has a response.
+    pub fn run(&mut self, until: Instant) {
+        while self.responses.is_empty() {
+            let Some(next) = self.events.first_entry().filter(|next| next.key().0 <= until) else {
+                self.now = until;
+                return;
+            };
+            self.now = self.now.max(next.key().0);
+            let event = next.remove();
+            self.handle(event);
+        }
+    }
+
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Request(node, _, _, to) if self.nodes[node].seats.is_empty() || self.is_unlucky(300) => {
+                self.soon(Event::Response(to, Response::Again("the connection broke".into()).encode()));
+            }
+            Event::Request(node, partition, frame, to) => {
+                let address = Address { node, life: self.nodes[node].life, partition };
+                self.with(address, |replica, cx| replica.on_request(cx, to, &frame, &[]));
+            }
+            Event::Response(to, mut response) => {
+                if self.is_unlucky(100) {
+                    response = Response::Again("the connection broke".into()).encode();
+                }
+                match to {
+                    Return::Nobody => {}
+                    Return::Client(lane, token) => self.responses.push((lane, token, response)),
+                    Return::Replica(of, ticket) => {
+                        self.handle(Event::Answer(of, ticket, Answer::Called(Ok(response))))
+                    }
+                }
+            }
+            Event::Run(from, ticket, place, op) => self.execute(from, ticket, place, &op),
+            Event::Answer(to, ticket, answer) => {
+                self.with(to, |replica, cx| replica.on_answer(cx, ticket, answer))
+            }
+            Event::Producer(to, ticket) => {
+                let id = self.count;
+                self.with(to, |replica, cx| replica.on_producer(cx, ticket, Ok(id)));
+            }
+            Event::Learn(node, partition) if self.is_reachable(node) => self.learn(node, partition),
+            Event::Learn(..) => {}
+            Event::Wake(address) => self.with(address, |_, _| {}),
+            Event::Save(of, save) => {
+                let (is_stored, mut bytes) = (save.is_stored, Vec::new());
+                let (state, saved) = save.write(&mut bytes);
+                self.done(of, Done::Returned(state));
+                match saved {
+                    Ok(saved) if is_stored => self.within(200, Event::Store(of, saved, bytes)),
+                    saved => self.done(of, Done::Saved(saved.map_err(|error| error.to_string()))),
+                }
+            }
+            Event::Store(of, saved, bytes) => {
+                let mut copies =
+                    [0; 8].map(|_| if self.is_unlucky(8) { 2 * self.below(2) } else { 1 }).into_iter();
+                let log = &mut self.shelves[of.partition];
+                let stored = snapshot::store(
+                    saved,
+                    &mut &bytes[..],
+                    &mut Unsteady { log, copies: &mut || copies.next().unwrap_or(1) },
+                );
+                self.done(of, Done::Saved(stored.map_err(|error| error.to_string())));
+            }
+            Event::Load(of, load) => {
+                self.loads += 1;
+                let loaded =
+                    load.read(&mut Unsteady { log: &mut self.shelves[of.partition], copies: &mut || 1 });
+                self.done(of, Done::Loaded(loaded.map_err(|error| error.to_string())));
+            }
+            Event::Elect(partition) => {
+                let first = self.leaders[partition];
+                let able =
+                    (first..first + NODES).map(|node| node % NODES).find(|node| self.is_reachable(*node));
+                self.leaders[partition] = able.unwrap_or(first);
+                self.tell_all(partition);
+            }
+            Event::Heal(node) => self.heal(node),
+        }
+    }
+
+    fn done(&mut self, to: Address, done: Done) {
+        self.with(to, |replica, cx| replica.on_done(cx.now, done));
+    }
+
+    pub fn tell_all(&mut self, partition: usize) {
+        (0..NODES).for_each(|node| self.soon(Event::Learn(node, partition)));
+    }
+
+    fn learn(&mut self, node: usize, partition: usize) {
+        let others = || (0..NODES).filter(move |other| *other != node);
+        let role = Role {
+            leads: self.leaders[partition] == node,
+            others: others().map(|other| NodeId(other as u32)).collect(),
+            in_sync: others()
+                .filter(|other| self.is_reachable(*other))
+                .map(|other| NodeId(other as u32))
+                .collect(),
+            skipped: self
+                .skipped
+                .iter()
+                .filter(|(of, _)| *of == partition)
+                .map(|(_, offset)| *offset)
+                .collect(),
+        };
+        let address = Address { node, life: self.nodes[node].life, partition };
+        let (seat, end) = (&mut self.nodes[node].seats[partition], self.logs[partition].end);
+        seat.known = end;
+        let woken = seat.watch.take_if(|(_, known)| *known < end);
+        self.with(address, |replica, cx| {
+            replica.set_role(role);
+            woken.into_iter().for_each(|(ticket, _)| replica.on_answer(cx, ticket, Answer::Readable));
+        });
+    }
+
+    fn execute(&mut self, from: Address, ticket: u32, place: Place, op: &Op) {
+        let Address { node, partition, .. } = from;
+        let is_refused = self.is_unlucky(100)
+            || (place == Place::Own && (self.leaders[partition] != node || !self.is_reachable(node)));
+        let log = match &place {
+            Place::Snapshots => &mut self.shelves[partition],
+            Place::Topic(name, index) => {
+                &mut self.topics.get_mut(name).expect("the replica has seen it")[*index as usize]
+            }
+            _ => &mut self.logs[partition],
+        };
+        let mut answer = match op {
+            _ if is_refused => Answer::refusal(op, PartitionError::NotLeader),
+            Op::Append { records, .. } => Answer::Appended(log.append(records)),
+            Op::DeleteRecords { before, .. } => Answer::Deleted(Ok(log.trim(before.unwrap_or_default().0))),
+            _ => unreachable!("a replica does not ask for {op:?}"),
+        };
+        if self.is_unlucky(50) {
+            answer = Answer::refusal(op, PartitionError::TimedOut);
+        }
+        self.soon(Event::Answer(from, ticket, answer));
+        if place == Place::Own {
+            self.tell_all(partition);
+        }
+    }
+
+    fn seat(&mut self, at: Address) -> Option<&mut Seat> {
+        let node = &mut self.nodes[at.node];
+        node.seats.get_mut(at.partition).filter(|_| node.life == at.life)
+    }
+
+    /// Gives a replica an input, if it still lives, and carries out what follows.
+    fn with(&mut self, at: Address, input: impl FnOnce(&mut Replica<Return>, Context<'_>)) {
+        let (now, node, topics) = (self.now, &mut self.nodes[at.node], &self.topics);
+        let wall_ms = EPOCH_MS + (now.as_nanos() / 1_000_000) as i64 + node.skew_ms;
+        let Some(seat) = node.seats.get_mut(at.partition).filter(|_| node.life == at.life) else { return };
+        let cx =
+            Context { now, wall_ms, partitions_of: &|name| topics.get(name).map(|logs| logs.len() as u32) };
+        input(&mut seat.replica, cx);
+        let due =
+            seat.replica.drive(cx).filter(|due| seat.wake.is_none_or(|wake| wake <= now || *due < wake));
+        seat.wake = due.or(seat.wake);
+        due.into_iter().for_each(|due| self.at(due, Event::Wake(at)));
+        while let Some(output) = self.seat(at).and_then(|seat| seat.replica.poll_output()) {
+            self.carry_out(at, output);
+        }
+    }
+
+    fn carry_out(&mut self, at: Address, output: Output<Return>) {
+        match output {
+            Output::Respond(to, response) => self.soon(Event::Response(to, response)),
+            Output::Run(ticket, _, Op::Read { offset, .. }) => {
+                let count = 1 + self.below(8) as usize;
+                let seat = &mut self.nodes[at.node].seats[at.partition];
+                let read = self.logs[at.partition].read(offset.0, seat.known, count);
+                seat.watch = read.as_ref().is_ok_and(|read| read.watching).then_some((ticket, seat.known));
+                self.at(self.now, Event::Answer(at, ticket, Answer::Read(read)));
+            }
+            Output::Run(ticket, place, Op::Call(frame)) => {
+                let (node, partition) = match place {
+                    Place::Node(node) => (node.0 as usize, at.partition),
+                    Place::Partition(index) => (self.leaders[index as usize], index as usize),
+                    _ => unreachable!("only services take calls"),
+                };
+                self.request(node, partition, frame, Return::Replica(at, ticket));
+            }
+            Output::Run(ticket, place, op) => {
+                let mut time = self.arrival();
+                if let Some(seat) = self.seat(at).filter(|_| place == Place::Own) {
+                    time = time.max(seat.last_run);
+                    seat.last_run = time;
+                }
+                self.at(time, Event::Run(at, ticket, place, op));
+            }
+            Output::NewProducer(ticket) => self.soon(Event::Producer(at, ticket)),
+            Output::Save(save) => self.within(100, Event::Save(at, save)),
+            Output::Load(load) => self.within(100, Event::Load(at, load)),
+            Output::Free(_) => {}
+        }
+    }
+}

@@ -1,0 +1,109 @@
+#!/usr/bin/env python3
+"""A ledger on three nodes under faults: tests/live/clients/services.py BINARY LEDGER [--seconds N]
+
+LEDGER is `benches/ledger`, whose clients check in the end that their history is linearizable, that each call, timer, message
+and emitted record had one effect, and that no money was lost. Each kind of fault comes at least once.
+"""
+
+import argparse
+import collections
+import itertools
+import os
+import pathlib
+import random
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+
+from fleet import SMALL, Fleet
+from mayhem_faults import Faults
+from network import Network
+
+
+class ServiceFaults(Faults):
+    def kinds(self):
+        kinds = [self.kill, self.kill_all, self.stop, self.pause, self.handoffs, self.replaced_disk]
+        return kinds + ([self.cut_off, self.cut_link] if self.fleet.network else [])
+
+    def take_copy(self, n):
+        """No disk is damaged here."""
+
+    def replaced_disk(self, n):
+        """The logs are trimmed first, so that the node needs snapshots."""
+        self.fleet.command("service", "snapshot", "ledger", "--timeout", 10)
+        self.fleet.until("the trimming", lambda: self.fleet.offset("ledger", which="start") > 0)
+        self.fleet.kill(n)
+        shutil.rmtree(self.fleet.data(n))
+        self.fleet.command("cluster", "replace", n)
+        self.fleet.start(n)
+
+
+def run(fleet, ledger, chance, seconds):
+    fleet.settle()
+    fleet.command("topic", "create", "journal", "--partitions", 3, "-r", 3)
+    fleet.command("service", "describe", "ledger")
+    clients = subprocess.Popen([ledger, "torture", fleet.servers], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    faults, counts, end = ServiceFaults(fleet, chance), collections.Counter(), time.monotonic() + seconds
+    kinds = faults.kinds()
+    try:
+        for number in itertools.count():
+            print(file=clients.stdin, flush=True)
+            assert clients.stdout.readline() == "answered\n", "a client has failed"
+            # This fails while a replica is stopped, or has found that it differs from the others.
+            fleet.command("service", "list")
+            if number >= len(kinds) and time.monotonic() > end:
+                break
+            fault = kinds[number] if number < len(kinds) else chance.choice(kinds)
+            if chance.random() < 0.3:
+                fleet.run("service", "snapshot", f"ledger:{chance.randrange(4)}", "--timeout", 1)
+            fault(chance.choice(sorted(fleet.nodes)))
+            counts[fault.__name__] += 1
+            fleet.settle()
+        verdict, _ = clients.communicate()
+        assert clients.returncode == 0, "the clients' checks have failed"
+    finally:
+        clients.kill()
+    for n in fleet.nodes:
+        log = "\n".join(fleet.last_lines(n, 1 << 30))
+        assert "not deterministic" not in log and "has stopped at" not in log, f"node {n} has reported the service"
+    return f"{verdict.strip()}; {dict(counts)}"
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("binary", type=os.path.abspath)
+    parser.add_argument("ledger", type=os.path.abspath)
+    parser.add_argument("--seconds", type=float, default=0, help="how long new faults begin")
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--keep", action="store_true", help="keep the data and logs if it fails")
+    options = parser.parse_args()
+    try:
+        network = Network(3)
+    except (SystemExit, OSError) as why:
+        network = None
+        print(f"left out: cutting links needs network namespaces, and root to make them ({why})")
+    home = pathlib.Path(tempfile.mkdtemp(prefix="services-", dir=os.path.dirname(options.binary)))
+    os.environ["LEDGER_PARTITIONS"] = "4"
+    fleet, status = Fleet(options.binary, home / "cluster", 3, SMALL, network, program=options.ledger), 0
+    try:
+        print(f"ok      services, seed {options.seed}: {run(fleet, options.ledger, random.Random(options.seed), options.seconds)}")
+    except (Exception, KeyboardInterrupt):  # noqa: BLE001 - the nodes must end in any case
+        status = 1
+        for n in fleet.nodes:
+            print(f"node {n}", *fleet.last_lines(n, 15), sep="\n  ", file=sys.stderr)
+        traceback.print_exc()
+        print(f"FAILED  services, seed {options.seed}")
+    fleet.close()
+    if network:
+        network.close()
+    if not (status and options.keep):
+        shutil.rmtree(home)
+    sys.stdout.flush()
+    os._exit(status)
+
+
+if __name__ == "__main__":
+    main()
