@@ -19,7 +19,7 @@
 //! | `owner` and `restored`, which may be missing | 1 | 27e0fc0, ac2ceb5 |
 //! | snapshots of an embedding application's state (`residents/*`) | 1 | 17d335f |
 //! | directory of an application's own Raft state machine (`raft::Store`) | 1 | 17d335f |
-//! | entries and snapshots of services, as records of their topics | 1 | SERVICECOMMIT |
+//! | entries and snapshots of services, as records of their topics | 1 | 6df5d52 |
 //! | metadata log entries | 2 | 4281d30 |
 //! | log entries with `LoseDisk` or `ChangeGroups`, once all nodes support them | 2 | e062b81, a8888ef |
 //! | log entries for the key-value store, from feature level 4 on | 2 | 9c36dd8 |
