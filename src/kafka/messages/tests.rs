@@ -145,6 +145,7 @@ fn fields(value: &impl Debug) -> String {
         .replace("ListedTransaction", "Transaction")
         .replace("Altered", "")
         .replace(", damaged: DamagedRange(None)", "")
+        .replace(", service_response: b\"\"", "")
         .replace("_match", "match");
     // These fields of AddPartitionsToTxn are for brokers.
     let text =
@@ -152,9 +153,18 @@ fn fields(value: &impl Debug) -> String {
     NOT_OURS.iter().fold(text, |text, extra| text.replace(&format!(", {extra}"), ""))
 }
 
+/// Kafka has no field for the response of a service, so the comparison leaves it empty.
+fn without_service<T: std::any::Any>(mut value: T) -> T {
+    let any: &mut dyn std::any::Any = &mut value;
+    for topic in any.downcast_mut::<produce::ProduceResponse>().into_iter().flat_map(|of| &mut of.responses) {
+        topic.partition_responses.iter_mut().for_each(|partition| partition.service_response.clear());
+    }
+    value
+}
+
 fn same<Ours, Theirs>(api: ApiKey, versions: std::ops::RangeInclusive<i16>)
 where
-    Ours: Wire + Arbitrary + Default + PartialEq + Debug,
+    Ours: Wire + Arbitrary + Default + PartialEq + Debug + 'static,
     Theirs: Encodable + Decodable + Message + Debug,
 {
     for number in versions.clone() {
@@ -163,6 +173,7 @@ where
         let mut random = Random(number.unsigned_abs().into());
         for round in 0..300 {
             let value = if round == 0 { Ours::default() } else { Ours::arbitrary(&mut random, v) };
+            let value = without_service(value);
             let mut w = Writer::frame(0);
             value.encode(&mut w, v);
             let ours = w.finish_frame(0).slice(4..);
@@ -200,8 +211,8 @@ where
 
 fn same_call<C, Request, Response>()
 where
-    C: Call + Arbitrary + PartialEq + Debug,
-    C::Response: Arbitrary + PartialEq + Debug,
+    C: Call + Arbitrary + PartialEq + Debug + 'static,
+    C::Response: Arbitrary + PartialEq + Debug + 'static,
     Request: Encodable + Decodable + Message + Debug,
     Response: Encodable + Decodable + Message + Debug,
 {
