@@ -54,7 +54,8 @@ mod tests {
             };
             check_linearizable(&mut Vec::from_iter(operations.iter().map(operation))).is_ok()
         };
-        assert!(check(&[(1, false, 0, 5), (0, true, 4, 9), (1, true, 1, 2)]));
+        assert!(check(&[(1, false, 0, 5), (0, true, 1, 9), (1, true, 3, 4)]));
+        assert!(!check(&[(1, false, 0, 5), (0, true, 4, 9), (1, true, 1, 2)]));
         assert!(!check(&[(1, false, 0, 5), (0, true, 6, 9)]));
         assert!(!check(&[(1, false, 0, 5), (3, false, 6, 9)]));
     }
