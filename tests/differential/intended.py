@@ -16,7 +16,7 @@ def codes(kafka, ours):
 DIFFERENCES = [
     (r"ApiVersions\.(ApiKeys|\w+Features).*", always,
      "ApiVersions lists the APIs in docs/kafka.md, and Kafka's features at fixed levels."),
-    (r".*Configs\[highwater\.(commit|durability)\]", lambda d: d.kafka is None, "These are settings of our own."),
+    (r".*Configs\[highwater\.(commit|durability|service.*)\]", lambda d: d.kafka is None, "These are settings of our own."),
     (r".*Configs\[flush\.messages\]\.(Value|Synonyms)", always, "flush.messages is 1 by default, because records are flushed."),
     (r"DescribeConfigs\.Results\[4 1\]\.Configs.*", lambda d: d.beside.get("ConfigSource") not in (2, 3),
      "A node's static settings are its own. Those that were set at run time are compared."),
