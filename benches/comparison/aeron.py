@@ -88,7 +88,8 @@ def compare(node: Path, ledger: Path, folder: Path, rounds: int) -> None:
     for name, durability, sync in (("in memory", "replicated", 0), ("flushed", "fsync", 1)):
         for window in (1, 64):
             with cluster(node, ledger, folder, durability) as ours:
-                ours.command("topic", "create", "plain", "--config", f"highwater.durability={durability}", "--config", "highwater.commit=quorum")
+                settings = [f"highwater.durability={durability}", "highwater.commit=quorum", "min.insync.replicas=2"]
+                ours.command("topic", "create", "plain", "--replication-factor=3", *(f"--config={setting}" for setting in settings))
                 pairs = [[ours.load(f"--window={window}", "--seconds=2", *more) for more in ([], ["--topic=plain"])] for _ in range(rounds)]
             key, pattern, best = ("p50_us", "p50 {:,.0f} µs", min) if window == 1 else ("per_second", "{:,.0f}/s", max)
             calls, plain = (median([pair[at] for pair in pairs], key) for at in (0, 1))

@@ -457,6 +457,7 @@ impl Raft {
             conflicts: Cell::new(0),
             heartbeats: Heartbeats::default(),
             heard: Rc::clone(&heard),
+            followed: Cell::new(None),
             receiving: Mutex::new(Slot::default()),
             working: Cell::new(None),
         };
@@ -542,6 +543,12 @@ impl Raft {
             let transfer = openraft::raft::TransferLeaderRequest::new(vote, types::raft_id(gone), None);
             let _ = self.0.group.handle_transfer_leader(transfer).await;
         }
+    }
+
+    /// Returns the leader that has sent to this node within an election timeout.
+    pub(crate) fn followed(&self) -> Option<crate::net::auth::PeerIdentity> {
+        let (leader, at) = self.0.server.followed.get()?;
+        (at.elapsed() < self.0.patience).then_some(leader)
     }
 
     /// Proposes a change. Exactly one event reports its outcome.

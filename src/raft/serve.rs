@@ -29,6 +29,7 @@ use super::stop::STOPPING;
 use super::types::{Payload, TypeConfig, Vote, node_id, raft_id};
 use super::wire::{self, Body, Chunk, ChunkAnswer, OlderCopy, Propose, ProposeAnswer};
 use crate::net::Incoming;
+use crate::net::auth::PeerIdentity;
 
 /// Maximum number of calls in progress. Further calls are refused, and their callers retry.
 const CALLS_MAX: usize = 1024;
@@ -52,6 +53,8 @@ pub(super) struct Server {
     pub conflicts: Cell<u32>,
     pub heartbeats: Heartbeats,
     pub heard: Rc<Cell<LeaderContact>>,
+    /// The last sender that was accepted as the leader, and when.
+    pub followed: Cell<Option<(PeerIdentity, Instant)>>,
     pub receiving: Mutex<Slot>,
     /// The sender and transfer id of the latest snapshot chunk. While that chunk is being processed, this tells a retry
     /// apart from a competing transfer.
@@ -124,7 +127,7 @@ impl Server {
                 let rpc: AppendEntriesRequest<TypeConfig> = decode(call)?;
                 of(call.from, &rpc.vote, true)?;
                 check_append(&rpc)?;
-                self.heard.set(LeaderContact::now(Some(call.from)));
+                self.on_leader(call, &rpc.vote);
                 let answer = self.heartbeats.append(&self.group, &self.log, rpc).await;
                 let answer = answer.map_err(|error| error.to_string())?;
                 self.slow_conflicts_down(&answer).await;
@@ -150,7 +153,7 @@ impl Server {
             wire::SNAPSHOT_CHUNK => {
                 let chunk: Chunk = decode(call)?;
                 of(call.from, &chunk.vote, true)?;
-                self.heard.set(LeaderContact::now(Some(call.from)));
+                self.on_leader(call, &chunk.vote);
                 let answer = self.on_chunk(call.from, chunk).await;
                 Ok(wire::encode_answer::<Chunk>(call.kind, &answer))
             }
@@ -170,6 +173,13 @@ impl Server {
                 Ok(wire::encode_answer::<Propose>(call.kind, &answer))
             }
             kind => Err(format!("no such call: {kind:#06x}")),
+        }
+    }
+
+    fn on_leader(&self, call: &Incoming, vote: &Vote) {
+        self.heard.set(LeaderContact::now(Some(call.from)));
+        if !self.log.vote().is_some_and(|mine| mine > *vote) {
+            self.followed.set(call.peer().map(|peer| (*peer, Instant::now())));
         }
     }
 

@@ -382,6 +382,27 @@ fn a_node_that_lost_its_disk_comes_back_under_its_id_and_counts_again() {
 }
 
 #[test]
+fn a_node_that_was_away_follows_a_leader_whose_disk_was_replaced_meanwhile() {
+    let mut fleet = Fleet::new("missed", 3);
+    let mut nodes = fleet.start();
+    wait_for_leader(&Vec::from_iter(&fleet.homes));
+    fleet.add(4);
+    let homes: Vec<&Home> = fleet.homes.iter().collect();
+    let away = homes[3].start();
+    wait_for_leader(&homes);
+    away.kill();
+    nodes[2].take().unwrap().kill();
+    fs::remove_dir_all(&homes[2].data).unwrap();
+    let admin = homes[0].admin.to_string();
+    let succeed = |command, node| wait_for(command, || highwater(&["cluster", command, node, "--admin", &admin]).0.then_some(()));
+    succeed("replace", "3");
+    nodes[2] = Some(homes[2].start());
+    succeed("transfer-leader", "--to=3");
+    let _away = homes[3].start();
+    wait_for_leader(&homes);
+}
+
+#[test]
 fn wiped_disks_wrong_secrets_and_taken_ids_are_refused() {
     let fleet = Fleet::new("refused", 3);
     let mut nodes = fleet.start();

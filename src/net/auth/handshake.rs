@@ -10,7 +10,7 @@ use hmac::Mac;
 use super::hello::{self, Hello, Offer, PeerIdentity, Purpose, Role};
 use super::session::{self, Keys, TAG_LEN};
 use super::terms::Terms;
-use super::{DiskId, HELLO_LEN, NONCE_LEN, PROOF_OF_ACCEPTOR, PROOF_OF_DIALER, Secret};
+use super::{ClusterId, DiskId, HELLO_LEN, NONCE_LEN, PROOF_OF_ACCEPTOR, PROOF_OF_DIALER, Secret};
 use highwater_metadata::image::Incarnation;
 
 /// Length of a proof, in bytes. A proof is an HMAC-SHA256 keyed with the cluster's secret.
@@ -378,6 +378,11 @@ impl Acceptor {
     /// Returns the purpose stated in the dialer's hello. The dialer is not authenticated yet.
     pub fn purpose(&self) -> Purpose {
         hello::decode(&self.its, Role::Dialer).expect("it was decoded once already").purpose
+    }
+
+    /// Returns the cluster named in the dialer's hello, which its proof covers.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        hello::decode(&self.its, Role::Dialer).expect("it was decoded once already").identity.cluster
     }
 
     /// Returns the second message of the handshake.

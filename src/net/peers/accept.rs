@@ -259,7 +259,7 @@ async fn greet(inner: Rc<Inner>, mut stream: TcpStream, from: IpAddr, id: u64) {
     };
     let judge = |acceptor: &Acceptor, proof: &_| {
         let obstacle = inner.obstacle(from, acceptor.purpose());
-        credentials.verdict(|secret| acceptor.verdict(secret, proof, &|node| inner.known(node), obstacle))
+        credentials.verdict(|secret| acceptor.verdict(secret, proof, &inner.knows_of(acceptor), obstacle))
     };
     let result = handshake::accept(&mut stream, hear, judge).await;
     match result {

@@ -42,7 +42,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::auth::{ClusterId, DiskId, Known, PeerIdentity, Secret};
+use super::auth::{Acceptor, ClusterId, DiskId, Known, PeerIdentity, Purpose, Secret};
 use super::refusals::{Refusals, Who};
 use super::stats::{NetStats, Open, PeerCounters, add};
 use super::{CallError, Class, Incoming, Network};
@@ -87,6 +87,8 @@ struct Inner {
     /// The id of each node's data directory, according to the cluster metadata. A node that presents another id is
     /// refused.
     disks: RefCell<BTreeMap<NodeId, DiskId>>,
+    /// See [`Peers::doubt_disks`].
+    doubts_disks: Cell<bool>,
     /// The outbound RPC links, keyed by peer and priority class. A link that several classes share is stored once,
     /// under the most urgent of them. For example, a link for `Urgent` and `Append` calls is stored under `Urgent`.
     links: RefCell<BTreeMap<(NodeId, Class), Kept>>,
@@ -145,6 +147,7 @@ impl Peers {
             me: Cell::new(me),
             addresses: RefCell::default(),
             disks: RefCell::default(),
+            doubts_disks: Cell::new(false),
             links: RefCell::default(),
             inbound: RefCell::default(),
             streams: RefCell::default(),
@@ -193,6 +196,17 @@ impl Peers {
             let is_other = |link: &Link| link.disk.get().is_some_and(|its| its != disk);
             self.inner.close_links(|of, link| of == node && is_other(link), "the node has another disk");
             self.inner.inbound.borrow_mut().close(|peer| peer.node == node && peer.disk != disk);
+        }
+    }
+
+    /// While `doubts` holds, takes calls from a node of this cluster whatever its disk is. It may be a leader whose
+    /// replacement this node has missed. This node's own calls still go only to the expected disks.
+    #[doc(hidden)]
+    pub fn doubt_disks(&self, doubts: bool) {
+        if self.inner.doubts_disks.replace(doubts) && !doubts {
+            let disks = self.inner.disks.borrow();
+            let is_other = |peer: &PeerIdentity| disks.get(&peer.node).is_some_and(|disk| *disk != peer.disk);
+            self.inner.inbound.borrow_mut().close(is_other);
         }
     }
 
@@ -393,6 +407,16 @@ impl Inner {
 
     fn known(&self, node: NodeId) -> Known {
         Known { disk: self.disks.borrow().get(&node).copied(), registered: self.registered(node) }
+    }
+
+    /// Like [`Self::known`], for the node that has dialed `acceptor`.
+    fn knows_of(&self, acceptor: &Acceptor) -> impl Fn(NodeId) -> Known {
+        let is_member = acceptor.cluster().is_some() && acceptor.purpose() == Purpose::Calls;
+        let doubts = self.doubts_disks.get() && is_member;
+        move |node| {
+            let known = self.known(node);
+            Known { disk: known.disk.filter(|_| !doubts), ..known }
+        }
     }
 
     fn counters_of(&self, node: NodeId) -> Rc<PeerCounters> {

@@ -147,8 +147,18 @@ impl Members {
         });
     }
 
+    /// This node's log may be too short to know of its leader's new disk, and only that leader can lengthen it. So the
+    /// leader's word counts for its own disk, and a node without a leader listens to any. A disk that was replaced gains
+    /// nothing by that: its term and its log are behind those of every node that knows of the replacement.
     pub(super) fn tell_peers(&mut self, peers: &Peers) {
-        let members = self.raft.status().members;
+        let (status, followed) = (self.raft.status(), self.raft.followed());
+        let is_heard = |node: &&NodeId| status.silent.get(node).is_some_and(|time| *time < self.patience);
+        let heard = status.voters.iter().filter(|node| **node != status.node).filter(is_heard).count();
+        let leads = status.leader == Some(status.node) && 2 * (heard + 1) > status.voters.len();
+        let mut members = status.members;
+        if let Some(leader) = followed {
+            members.entry(leader.node).and_modify(|member| member.disk = leader.disk);
+        }
         let changed = members.iter().filter(|(node, member)| self.known.get(node) != Some(member));
         for (node, member) in changed.filter(|(_, member)| member.disk != VACANT) {
             if let Some(at) = endpoint(&member.cluster_addr) {
@@ -164,6 +174,7 @@ impl Members {
             }
         }
         self.known = members;
+        peers.doubt_disks(followed.is_none() && !leads);
     }
 
     /// Handles a gossip report that node `gone` died or left. If `gone` is the Raft leader and this node is a voter,

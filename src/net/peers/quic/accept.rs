@@ -100,7 +100,7 @@ async fn greet(
     }
     let obstacle = inner.obstacle(from, Purpose::Calls);
     let (judged, verdict) = credentials
-        .verdict(|secret| acceptor.verdict_over_quic(secret, &proof, &|node| inner.known(node), obstacle))
+        .verdict(|secret| acceptor.verdict_over_quic(secret, &proof, &inner.knows_of(&acceptor), obstacle))
         .map_err(io::Error::other)?;
     check_key(&credentials, connection, &judged)?;
     send.write_all(&[&acceptor.hello()[..], &verdict].concat()).await?;
