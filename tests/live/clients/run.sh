@@ -88,7 +88,10 @@ run_client() {
     kafka-python | aiokafka) start_members "$name" "$name" ;;
   esac
   case $name in
-    confluent) run_script "$name" "$python" -u "$here/confluent_client.py" "$bootstrap" ;;
+    confluent)
+      run_script "$name.share" "$python" -u "$here/share_checks.py" "$bootstrap" &
+      run_script "$name" "$python" -u "$here/confluent_client.py" "$bootstrap"
+      ;;
     kafka-python) run_script "$name" "$python" -u "$here/kafka_python_client.py" "$bootstrap" ;;
     aiokafka) run_script "$name" "$python" -u "$here/aiokafka_client.py" "$bootstrap" ;;
     kcat)

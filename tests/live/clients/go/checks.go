@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -74,7 +75,7 @@ func main() {
 		fmt.Printf("FAILED  go: connect: %v\n", err)
 		os.Exit(1)
 	}
-	if !runAll(append(recordChecks(on), groupChecks(on)...)) {
+	if !runAll(slices.Concat(recordChecks(on), groupChecks(on), shareChecks(on))) {
 		os.Exit(1)
 	}
 }

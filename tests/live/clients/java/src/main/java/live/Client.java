@@ -1,6 +1,6 @@
 package live;
 
-/** Kafka's own client: records, administration, groups, transactions and Streams. Its argument is HOST:PORT. */
+/** Kafka's own client: records, administration, groups, share groups, transactions and Streams. Its argument is HOST:PORT. */
 final class Client {
     private Client() {}
 
@@ -12,6 +12,7 @@ final class Client {
         for (var protocol : GroupChecks.PROTOCOLS) {
             new GroupChecks(cluster, protocol).addTo(checks);
         }
+        new ShareChecks(cluster).addTo(checks);
         new AdminChecks(cluster).addTo(checks);
         new SettingChecks(cluster).addTo(checks);
         new RecordChecks(cluster).addTo(checks);

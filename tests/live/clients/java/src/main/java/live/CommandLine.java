@@ -73,6 +73,7 @@ final class CommandLine {
         checks.add("kafka-configs: alter and describe", this::configs);
         checks.add("kafka-console-producer, kafka-console-consumer, kafka-get-offsets, kafka-delete-records", this::records);
         checks.add("kafka-transactions: list, describe, describe-producers, find-hanging, abort", this::transactions);
+        checks.add("kafka-console-share-consumer, kafka-share-groups", () -> new ShareChecks(cluster).tools(this));
         new OperatorTools(this, cluster).addTo(checks);
         for (var protocol : GroupChecks.PROTOCOLS) {
             var suffix = " (group.protocol=" + protocol + ")";
