@@ -84,9 +84,9 @@ mod text;
 pub use allocator::Wiping;
 #[cfg(feature = "node")]
 pub use api::{
-    AppendId, Caller, Calls, Consumer, Core, Delivery, Engine, Event, Group, GroupEvent, Partition, Placed,
-    Producer, Protocol, ReadId, Record, Records, Remote, Resident, Serving, Session, Start, Topic,
-    Transaction, service,
+    AppendId, Caller, Calls, Consumer, Core, Delivery, Engine, Event, Group, GroupEvent, Job, Partition,
+    Placed, Producer, Protocol, Queue, ReadId, Record, Records, Remote, Resident, Serving, Session, Start,
+    Topic, Transaction, service,
 };
 pub use config::{Config, Cores};
 #[cfg(feature = "raft")]

@@ -31,6 +31,7 @@ mod group;
 mod inbox;
 mod producer;
 mod protocol;
+mod queue;
 mod record;
 mod remote;
 mod resident;
@@ -58,6 +59,7 @@ pub use group::{Group, GroupBuilder, GroupEvent, NextEvent};
 pub use highwater_shards::batch::Compression;
 pub use producer::{Delivery, Full, Placed, Producer, ProducerBuilder};
 pub use protocol::{Protocol, Session};
+pub use queue::{Job, Queue, QueueBuilder};
 pub use record::{Read, Record, Records};
 pub use remote::{Remote, RemoteBuilder};
 pub use resident::{AppendId, Caller, Calls, Core, Partition, ReadId, Resident};
@@ -199,7 +201,9 @@ impl Engine {
         }
         let (plan, claims) = plan_cores(loaded)?;
         tracing::info!(%plan, "starting");
-        let (protocols, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len())?;
+        let (mut protocols, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len())?;
+        let desks = queue::Desks::new(&loaded.config, plan.shards.len());
+        protocols.push(desks.protocol());
         let node = boot_with(&loaded.config, &plan, &protocols, on_cores.executors.clone())?;
         let client = Client { commands: node.commands.clone() };
         let site = Site {
@@ -213,6 +217,7 @@ impl Engine {
             far: None,
         };
         let site = Arc::new(site);
+        desks.start(&site, &loaded.config);
         let services = on_cores.start(hosts.as_ref(), &site, &node, &loaded.config);
         Ok(Self {
             site,
@@ -347,6 +352,11 @@ impl Engine {
     /// Returns a builder for joining a [`Group`], whose members share the partitions of `topic`.
     pub fn group(&self, group: &str, topic: &str) -> GroupBuilder {
         GroupBuilder::new(&self.site, group, topic)
+    }
+
+    /// Returns the builder of a worker of the share group `group`, which takes the records of `topic` as jobs.
+    pub fn queue(&self, group: &str, topic: &str) -> QueueBuilder {
+        QueueBuilder::new(&self.site, group, topic)
     }
 
     /// Returns a handle for sending requests to your application's per-core `Resident` objects. Returns `None` unless

@@ -285,7 +285,12 @@ impl<'a> Read<'a> {
 
     /// Returns the value as reference-counted `Bytes`, without a copy. The result can outlive the [`Records`].
     pub fn value_bytes(&self) -> Option<Bytes> {
-        self.record.value.map(|value| self.memory.slice_ref(value))
+        self.record.value.map(|value| self.share(value))
+    }
+
+    /// Returns a part of this record without a copy.
+    pub(super) fn share(&self, part: &[u8]) -> Bytes {
+        self.memory.slice_ref(part)
     }
 
     /// Returns the names and values of the headers, in the order in which they were added.

@@ -27,7 +27,7 @@ use crate::handle::{Error, ErrorKind};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::runtime::boot::Node;
-use crate::runtime::fronts::Protocol;
+use crate::runtime::fronts::{Protocol, SERVICES_TOKEN};
 
 /// A [`Config`] plus your application's extensions: custom protocols, per-core state and executors. Pass it to
 /// [`Engine::start`](super::Engine::start).
@@ -344,7 +344,9 @@ impl OnCores {
             !self.services.is_empty() || self.protocols.iter().any(|of| matches!(of, Listening::Tasks(_)));
         let hosts = is_needed.then_some(hosts);
         protocols.extend(
-            hosts.clone().map(|hosts| Protocol::new(None, move |shard| Host::new(&hosts, shard)).movable()),
+            hosts.clone().map(|hosts| {
+                Protocol::new(None, move |shard| Host::new(&hosts, shard)).hosting(SERVICES_TOKEN)
+            }),
         );
         Ok((protocols, waiting, hosts))
     }

@@ -96,7 +96,7 @@ pub enum Command {
     /// List partitions, move them between nodes, elect their leaders, or give up lost records
     #[command(subcommand, after_help = partition::HELP)]
     Partition(PartitionCommand),
-    /// Show the progress of consumer groups, reset their offsets, or delete groups
+    /// Show the progress of consumer groups and queues, change their settings or offsets, or delete them
     #[command(subcommand, after_help = group::args::HELP)]
     Group(GroupCommand),
     /// Show the replicated services of an embedding program, take their snapshots, or skip a bad command

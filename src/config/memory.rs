@@ -39,11 +39,13 @@ mod parts {
     pub const BUFFERS: u64 = 12;
     pub const METADATA: u64 = 8;
     pub const PRODUCERS: u64 = 3;
-    pub const KEY_MAPS: u64 = 3;
+    pub const KEY_MAPS: u64 = 2;
+    pub const QUEUES: u64 = 1;
     pub const GROUPS: u64 = 3;
     pub const MEMBERS: u64 = 2;
     pub const TRANSACTIONAL_IDS: u64 = 1;
-    pub const ALL: u64 = BUFFERS + METADATA + PRODUCERS + KEY_MAPS + GROUPS + MEMBERS + TRANSACTIONAL_IDS;
+    pub const ALL: u64 =
+        BUFFERS + METADATA + PRODUCERS + KEY_MAPS + QUEUES + GROUPS + MEMBERS + TRANSACTIONAL_IDS;
 }
 
 /// A node's memory limit, and each shard's share of it for records, requests, responses and reads.
@@ -174,6 +176,12 @@ impl Memory {
     #[doc(hidden)]
     pub fn of_producers(&self) -> usize {
         size(self.share(parts::PRODUCERS) / self.shards)
+    }
+
+    /// Returns the bytes that one shard may use for the records of queues.
+    #[doc(hidden)]
+    pub fn of_queues(&self) -> usize {
+        size(self.share(parts::QUEUES) / self.shards)
     }
 
     /// Returns the shares of the control core.

@@ -26,6 +26,7 @@ use super::plan::Site;
 use highwater_metadata::command::{Command, NewReplicas, ReassignTopic};
 use highwater_metadata::image::{DiskId, Image, NodeInfo, PartitionState, Topic};
 use highwater_metadata::placement::{Placed, Placement};
+use highwater_metadata::queues::is_ledger;
 use highwater_metadata::slots::{REPLICAS, is_internal};
 
 /// Placeholder node ids for a partition's missing replicas.
@@ -117,7 +118,11 @@ impl Refill {
     }
 
     fn of_topic(&self, topic: &Topic, site: &Site, placement: &Placement) -> Vec<NewReplicas> {
-        let wanted = if is_internal(&topic.name) { REPLICAS.min(self.takers.len()) } else { 0 };
+        let wanted = if is_internal(&topic.name) && !is_ledger(&topic.name) {
+            REPLICAS.min(self.takers.len())
+        } else {
+            0
+        };
         let staying = |state: &PartitionState| -> Vec<NodeId> {
             let stays = |node: &NodeId| !state.removing.contains(node);
             let mut staying: Vec<NodeId> = state.replicas.iter().copied().filter(stays).collect();

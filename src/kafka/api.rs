@@ -120,6 +120,13 @@ apis! {
     ConsumerGroupDescribe = 69, versions 0..=1, flexible from 0;
     ListConfigResources = 74, versions 0..=1, flexible from 0;
     DescribeTopicPartitions = 75, versions 0..=0, flexible from 0;
+    ShareGroupHeartbeat = 76, versions 1..=1, flexible from 0;
+    ShareGroupDescribe = 77, versions 1..=1, flexible from 0;
+    ShareFetch = 78, versions 1..=2, flexible from 0;
+    ShareAcknowledge = 79, versions 1..=2, flexible from 0;
+    DescribeShareGroupOffsets = 90, versions 0..=1, flexible from 0;
+    AlterShareGroupOffsets = 91, versions 0..=0, flexible from 0;
+    DeleteShareGroupOffsets = 92, versions 0..=0, flexible from 0;
 }
 
 impl ApiKey {

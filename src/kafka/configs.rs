@@ -32,15 +32,17 @@ use highwater_metadata::request::{
     AlterConfig, ConfigChange, ConfigOp, ConfigResource, Refusal, Reply, Request, Why,
 };
 use highwater_metadata::topic_config::{self, ConfigEntry, ConfigKind, ConfigSource, broker_name, normalize};
-use highwater_metadata::{node_config, topic_name};
+use highwater_metadata::{group_config, node_config, topic_name};
 
-/// Kafka's numbers for the types of resources that have settings: topics and brokers.
+/// Kafka's numbers for the types of resources that have settings: topics, brokers and groups.
 const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
-/// Groups have the settings of their node, and none of their own.
 const RESOURCE_GROUP: i8 = 32;
 /// The resource types for which Highwater has no settings: loggers and client metrics.
 const RESOURCES_ABSENT: [i8; 2] = [8, 16];
+
+/// Kafka's number for the source of a group's own setting.
+const SOURCE_GROUP: i8 = 8;
 
 /// Returns Kafka's number for the source of a setting's value.
 pub(super) fn source(source: ConfigSource) -> i8 {
@@ -192,13 +194,9 @@ fn entries(
             }
             Err(invalid(format!("this is broker {this}: ask broker {name} itself for its settings")))
         }
+        RESOURCE_GROUP if name.is_empty() => Err(invalid("the name of the group is empty")),
         RESOURCE_GROUP => {
-            // A group's setting is named like the broker's, without the first word.
-            let of_group = |entry: &ConfigEntry| {
-                let name = entry.name.strip_prefix("group.").filter(|name| name.starts_with("consumer."))?;
-                Some(read_only(ConfigEntry { name, ..entry.clone() }))
-            };
-            Ok(kafka.config.described.iter().filter_map(of_group).collect())
+            Ok(group_config::SETTINGS.iter().map(|setting| of_group(kafka, image, name, setting)).collect())
         }
         // Kafka's tools list these too, and take an error for a failure of the broker.
         other if RESOURCES_ABSENT.contains(&other) => Ok(Vec::new()),
@@ -206,8 +204,32 @@ fn entries(
     }
 }
 
+fn of_group(
+    kafka: &Kafka,
+    image: &Image,
+    group: &str,
+    setting: &group_config::Setting,
+) -> DescribeConfigsResourceResult {
+    // The broker's setting has one more word in front.
+    let of_node =
+        kafka.config.described.iter().find(|entry| entry.name.strip_prefix("group.") == Some(setting.name));
+    let (value, source) =
+        of_node.map_or((setting.default, ConfigSource::Default), |entry| (&entry.value, entry.source));
+    let (name, kind, doc) = (setting.name, setting.kind(), setting.doc);
+    let mut entry = described(ConfigEntry { name, value: value.to_owned(), source, kind, doc });
+    if let Some(own) = image.config_of_group(group).get(name) {
+        (entry.value, entry.config_source) = (Some(own.clone()), SOURCE_GROUP);
+        entry
+            .synonyms
+            .insert(0, DescribeConfigsSynonym { source: SOURCE_GROUP, ..synonym(name, own, source) });
+    }
+    entry
+}
+
 fn no_settings(resource_type: i8) -> Refusal {
-    invalid(format!("resource type {resource_type} has no settings here, only topics (2) and brokers (4)"))
+    invalid(format!(
+        "resource type {resource_type} has no settings here, only topics (2), brokers (4) and groups (32)"
+    ))
 }
 
 fn node(kafka: &Kafka, image: &Image, broker: &str) -> Result<NodeId, Refusal> {
@@ -304,6 +326,7 @@ pub(super) fn list(
                 .extend(names.map(|resource_name| messages::ConfigResource { resource_name, resource_type }));
         }
     };
+    add(RESOURCE_GROUP, &mut image.group_configs.keys().map(|name| name.to_string()));
     add(RESOURCE_BROKER, &mut image.nodes.keys().map(|&node| brokers.id(node).to_string()));
     add(RESOURCE_TOPIC, &mut image.topics().map(|topic| topic.name.to_string()));
     Ok(header.answer(&response))
@@ -329,6 +352,7 @@ fn delete_others(image: &Image, mut alter: AlterConfig) -> AlterConfig {
         ConfigResource::Topic(name) if image.topic(name).is_none() => Vec::new(),
         ConfigResource::Node(node) if !image.nodes.contains_key(node) => Vec::new(),
         ConfigResource::Node(_) => node_config::names().collect(),
+        ConfigResource::Group(_) => group_config::SETTINGS.iter().map(|setting| setting.name).collect(),
         // The cluster-wide ones hold the values of the config file, which would not apply again after a deletion.
         // The flush settings are Kafka's names for one of them.
         ConfigResource::Cluster => topic_config::names()
@@ -393,11 +417,8 @@ fn alteration(kafka: &Kafka, image: &Image, asked: &AlterConfigsResource) -> Res
         (RESOURCE_TOPIC, name) => ConfigResource::Topic(name.to_owned()),
         (RESOURCE_BROKER, "") => ConfigResource::Cluster,
         (RESOURCE_BROKER, broker) => ConfigResource::Node(node(kafka, image, broker)?),
-        (RESOURCE_GROUP, _) => {
-            return Err(invalid(
-                "a group has no settings of its own: `cluster.groups` in the config file applies to all",
-            ));
-        }
+        (RESOURCE_GROUP, "") => return Err(invalid("the name of the group is empty")),
+        (RESOURCE_GROUP, name) => ConfigResource::Group(name.to_owned()),
         (other, _) => return Err(no_settings(other)),
     };
     let mut changes = Vec::with_capacity(asked.configs.len());

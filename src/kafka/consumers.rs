@@ -140,13 +140,18 @@ pub(super) fn described(
     ConsumerGroupDescribeResponse { groups: groups.collect(), ..ConsumerGroupDescribeResponse::default() }
 }
 
+pub(super) fn named<'a>(
+    image: &Image,
+    id: &TopicId,
+    partitions: impl IntoIterator<Item = &'a u32>,
+) -> Option<consumer_describe::TopicPartitions> {
+    let topic_name = image.topic_by_id(*id)?.name.to_string();
+    Some(consumer_describe::TopicPartitions { topic_id: *id, topic_name, partitions: indexes(partitions) })
+}
+
 fn described_member(image: &Image, id: &str, member: &Arc<ConsumerMember>) -> Member {
-    let partitions = |id: &TopicId, partitions: Vec<i32>| {
-        let topic_name = image.topic_by_id(*id)?.name.to_string();
-        Some(consumer_describe::TopicPartitions { topic_id: *id, topic_name, partitions })
-    };
-    let assigned = member.assigned.iter().filter_map(|(id, all)| partitions(id, indexes(all.keys())));
-    let target = member.target.iter().filter_map(|(id, all)| partitions(id, indexes(all)));
+    let assigned = member.assigned.iter().filter_map(|(id, all)| named(image, id, all.keys()));
+    let target = member.target.iter().filter_map(|(id, all)| named(image, id, all));
     Member {
         member_id: id.to_owned(),
         instance_id: member.instance.clone(),

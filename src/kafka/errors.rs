@@ -133,7 +133,11 @@ codes! {
     MismatchedEndpointType = 114,
     UnsupportedEndpointType = 115,
     TransactionAbortable = 120,
+    InvalidRecordState = 121,
+    ShareSessionNotFound = 122,
+    InvalidShareSessionEpoch = 123,
     InvalidRegularExpression = 128,
+    ShareSessionLimitReached = 133,
 }
 
 impl From<PartitionError> for ErrorCode {

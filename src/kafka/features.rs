@@ -18,16 +18,17 @@ const OWN: &str = "highwater.version";
 /// The Kafka features whose level is constant, as `(name, level, required Highwater feature level)`.
 ///
 /// Clients see a feature as finalized once all nodes support the required Highwater level.
-const FIXED: [(&str, i16, FeatureLevel); 4] = [
+const FIXED: [(&str, i16, FeatureLevel); 5] = [
     ("eligible.leader.replicas.version", 1, FeatureLevel::FIRST),
     ("group.version", 1, FeatureLevel::GROUPS),
     // Kafka's tools show this level as 4.1-IV1.
     ("metadata.version", 27, FeatureLevel::FIRST),
+    ("share.version", 2, FeatureLevel::QUEUES),
     ("transaction.version", 2, FeatureLevel::TRANSACTIONS),
 ];
 
 /// Returns the highest feature level that every node supports.
-fn supported_by_all(image: &Image) -> FeatureLevel {
+pub(super) fn supported_by_all(image: &Image) -> FeatureLevel {
     image.nodes.values().map(|node| node.feature_level).min().unwrap_or(FeatureLevel::HIGHEST)
 }
 

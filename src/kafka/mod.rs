@@ -43,6 +43,7 @@ mod route;
 pub mod security;
 mod services;
 mod session;
+mod shares;
 mod stats;
 #[cfg(test)]
 mod tests;

@@ -180,7 +180,9 @@ impl Gather for DeleteRecordsRequest {
         if !partition_config(at.topic, at.image, &at.kafka.config.topic_defaults).log.delete {
             return Err(ErrorCode::PolicyViolation);
         }
-        if Purpose::of(at.topic).is_some() && at.header.conn.listener() != ConnId::NODES {
+        let is_trimmed_by_node =
+            Purpose::of(at.topic).is_some() || highwater_metadata::queues::is_ledger(&at.topic.name);
+        if is_trimmed_by_node && at.header.conn.listener() != ConnId::NODES {
             return Err(ErrorCode::PolicyViolation);
         }
         let before = match asked.offset {

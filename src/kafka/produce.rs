@@ -21,9 +21,13 @@ use super::request::{Header, Kafka};
 use super::route::{TopicKey, read_topic, route, topic_size_min};
 use super::security::{Operation, Resource};
 use super::services;
+use super::shares;
 use super::transactions::for_version;
 use super::wire::{DecodeError, Reader, Wire as _};
+use highwater_metadata::queues::is_ledger;
 use highwater_metadata::slots::is_internal;
+use highwater_queues::wire::Call;
+use highwater_shards::ids::ConnId;
 
 /// The state of one Produce request, from its arrival to its response.
 #[derive(Debug)]
@@ -110,13 +114,16 @@ impl Produce {
         for _ in 0..topic_count {
             let (key, topic) = read_topic(r, v, by_id, image)?;
             let service = services::log_of(topic).filter(|_| terms.refusal.is_none());
+            let (found, is_node) = (topic, header.conn.listener() == ConnId::NODES);
             let topic = match service {
                 Some(_) => topic,
                 None => kafka.authorize_found(image, &header, Operation::Write, &key, topic),
             };
-            // Only coordinators write to internal topics.
-            let is_internal =
-                topic.is_ok_and(|topic| is_internal(&topic.name) || services::is_closed(topic, &header));
+            // Only coordinators and queues write to internal topics.
+            let is_internal = topic.is_ok_and(|topic| {
+                is_internal(&topic.name) && !(is_node && is_ledger(&topic.name))
+                    || services::is_closed(topic, &header)
+            });
             let topic = if is_internal { Err(ErrorCode::InvalidTopic) } else { topic };
             let partition_count = r.array_len(v, if v.flexible { 6 } else { 8 })?;
             request.partitions.reserve(partition_count);
@@ -125,6 +132,9 @@ impl Produce {
                 let records = r.bytes(v)?.filter(|records| !records.is_empty());
                 r.skip_tags(v)?;
                 let target = match (terms.refusal, topic, records) {
+                    (None, _, Some(call)) if Call::is_one(&call) && found.is_ok() => {
+                        found.and_then(|topic| shares::admit(kafka, image, &header, (topic, index), call))
+                    }
                     (Some(code), _, _) | (None, Err(code), _) => Err(code),
                     (None, Ok(topic), request) if service.is_some() => {
                         services::admit(kafka, image, &header, (topic, index), request.unwrap_or_default())

@@ -117,6 +117,8 @@ pub struct Kafka {
     pub(super) cut_off: CutOff,
     pub(super) fetch_sessions: Sessions,
     pub(super) heartbeats: Heartbeats,
+    /// The share sessions of this shard, and their partitions.
+    pub(super) share_session_items: usize,
 }
 
 impl Kafka {
@@ -144,6 +146,7 @@ impl Kafka {
             cut_off: CutOff::default(),
             fetch_sessions: Sessions::default(),
             heartbeats: Heartbeats::default(),
+            share_session_items: 0,
         }
     }
 
@@ -215,6 +218,14 @@ const WHOLE: u64 = PART_MASK;
 pub(super) const PAUSE_OVER: Token = Token(PART_MASK - 1);
 /// The reserved token for a connection's SASL login. The login timer and the credential checks both use this token.
 pub(super) const LOGIN: Token = Token(PART_MASK - 8);
+
+/// The reserved position of the tokens whose answers a share session gets, whatever request is under way.
+pub(super) const SHARE_WATCH: usize = PART_MASK as usize - 16;
+
+/// Returns the token of a share session's watch.
+pub(super) fn share_watch(serial: u64) -> Token {
+    Token(serial << PART_BITS | SHARE_WATCH as u64)
+}
 
 impl Header {
     /// Returns the token that matches an internal reply to one part of this request, usually a partition.

@@ -35,10 +35,11 @@ use super::messages::offsets::{DeleteRecordsRequest, ListOffsetsRequest, OffsetF
 use super::messages::transactions::DescribeProducersRequest;
 use super::produce::Produce;
 use super::quotas::{self, Client, Meter};
-use super::request::{Header, Kafka, LOGIN, NUMBER_MASK, PAUSE_OVER, Parts, Step, parts_of};
+use super::request::{Header, Kafka, LOGIN, NUMBER_MASK, PAUSE_OVER, Parts, SHARE_WATCH, Step, parts_of};
 use super::route::Brokers;
 use super::security::login::Login;
 use super::security::{self, acls, policy, users};
+use super::shares::{self, ShareFetch, ShareSessions};
 use super::wire::{DecodeError, Reader};
 use super::{
     admin, configs, groups, metadata, operations, replicas, throttles, topic_partitions, transactions,
@@ -65,6 +66,7 @@ pub struct Session {
     is_silent: bool,
     changes: Changes,
     other: Option<(Header, Other)>,
+    shares: ShareSessions,
     /// Frames of the requests that have not started yet, the oldest first.
     waiting: VecDeque<Bytes>,
     waiting_bytes: usize,
@@ -97,6 +99,8 @@ enum Other {
     Producers(Box<Gathering<DescribeProducersRequest>>),
     Transaction(Box<transactions::Waiting>),
     Group(Box<groups::Waiting>),
+    Share(Box<shares::Waiting>),
+    ShareFetch(Box<ShareFetch>),
 }
 
 /// The state of a request that has started but is not answered yet.
@@ -192,6 +196,7 @@ impl Front for Kafka {
             is_silent: false,
             changes: Changes::default(),
             other: None,
+            shares: ShareSessions::default(),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             paused_until: None,
@@ -227,6 +232,7 @@ impl Front for Kafka {
             session.waiting_bytes += frame.len();
             session.waiting.push_back(frame);
             session.release_heartbeat(cx);
+            self.advance(cx, session);
         } else {
             session.close(cx, CloseReason::TooMany);
         }
@@ -237,16 +243,30 @@ impl Front for Kafka {
         if session.closed {
             return;
         }
-        if let Some(produce) = session.produce(number) {
+        if part == SHARE_WATCH {
+            let fetch = if let Some((header, Other::ShareFetch(fetch))) = &mut session.other {
+                Some((&*header, &mut **fetch))
+            } else {
+                None
+            };
+            let answer = session.shares.on_watch(self, cx, fetch, number, answer);
+            self.answer_other(cx, session, answer);
+        } else if let Some(produce) = session.produce(number) {
             produce.on_answer(part, answer);
         } else if matches!(answer, Answer::Readable) && self.fetch_sessions.wake(cx.conn, token) {
             if let Some((header, Other::Fetch(fetch))) = &mut session.other {
                 let answer = fetch.proceed(self, cx, header);
                 self.answer_other(cx, session, answer);
             }
-        } else if let Some((header, other)) = session.other_numbered(number) {
+        } else if let Some((header, other)) =
+            session.other.as_mut().filter(|(header, _)| header.number == number)
+        {
             let header = *header;
             let answer = match other {
+                Other::ShareFetch(fetch) => {
+                    fetch.on_answer(self, cx, &header, &mut session.shares, part, answer)
+                }
+                Other::Share(waiting) => waiting.on_answer(self, cx, &header, part, answer),
                 Other::Fetch(fetch) => fetch.on_answer(self, cx, &header, part, answer),
                 Other::Offsets(offsets) => offsets.on_answer(self, &header, part, answer),
                 Other::EpochEnds(ends) => ends.on_answer(self, &header, part, answer),
@@ -295,7 +315,9 @@ impl Front for Kafka {
             Other::Group(waiting) => {
                 groups::on_reply(self, cx.view, &header, part, *waiting, reply).boxed(Other::Group)
             }
+            Other::Share(waiting) => waiting.on_reply(self, cx, &header, reply).boxed(Other::Share),
             waits_for_shards @ (Other::Fetch(_)
+            | Other::ShareFetch(_)
             | Other::Offsets(_)
             | Other::EpochEnds(_)
             | Other::Producers(_)
@@ -321,7 +343,13 @@ impl Front for Kafka {
         if session.closed {
             return;
         }
-        match session.other_numbered(number) {
+        match session.other.as_mut().filter(|(header, _)| header.number == number) {
+            Some((header, Other::ShareFetch(fetch))) => {
+                let answer = fetch.proceed(self, cx, header, &mut session.shares, true);
+                self.answer_other(cx, session, answer);
+                self.advance(cx, session);
+            }
+            Some((header, Other::Share(waiting))) => waiting.on_timeout(cx, header),
             Some((header, Other::Fetch(fetch))) => {
                 let header = *header;
                 let answer = fetch.on_timeout(self, cx, &header);
@@ -354,9 +382,11 @@ impl Front for Kafka {
         match session.other.take() {
             Some((header, Other::Fetch(mut fetch))) => fetch.end(cx, &header),
             Some((header, Other::Group(waiting))) if waiting.is_held() => cx.cancel_timer(header.whole()),
+            Some((header, Other::ShareFetch(_))) => cx.cancel_timer(header.whole()),
             _ => {}
         }
         self.fetch_sessions.close(cx);
+        session.shares.close_all(self, cx);
         session.login.on_closed(self, cx);
         session.produces.clear();
         session.changes = Changes::default();
@@ -364,10 +394,10 @@ impl Front for Kafka {
         session.waiting_bytes = 0;
     }
 
-    /// A client at a shard's own address has chosen that shard.
+    /// A client at a shard's own address has chosen that shard. The watches of a share session name this shard.
     fn may_move(&self, conn: ConnId, session: &Session) -> bool {
         let is_free = conn.listener() != ConnId::NODES && !self.config.is_to_shard(conn);
-        is_free && !session.closed && session.login.is_settled()
+        is_free && !session.closed && session.shares.is_empty() && session.login.is_settled()
     }
 
     fn pack(&mut self, cx: &mut Cx<'_, Self>, session: Session) -> Packed {
@@ -424,6 +454,13 @@ impl Kafka {
             }
             while let Some(answer) = session.changes.pop_answered(self, cx.now) {
                 cx.send(answer);
+            }
+            // A worker's acknowledgements must not wait behind its fetch, which may be waiting for them.
+            if let Some((header, Other::ShareFetch(fetch))) = &mut session.other
+                && !session.waiting.is_empty()
+            {
+                let answer = fetch.hurry(self, cx, header, &mut session.shares);
+                self.answer_other(cx, session, answer);
             }
             let ends = session.ends || session.login.has_failed();
             if ends && session.produces.is_empty() && session.changes.is_empty() && !session.closed {
@@ -596,6 +633,18 @@ impl Kafka {
             | ApiKey::DeleteGroups => {
                 groups::start(self, cx, &header, r, (session.peer, client_id))?.boxed(Other::Group)
             }
+            ApiKey::ShareFetch | ApiKey::ShareAcknowledge => {
+                let bytes_max = session.meter.as_deref().map_or(usize::MAX, Meter::fetch_bytes_max);
+                let limits = (bytes_max, session.login.expiry());
+                ShareFetch::start(self, cx, &header, r, &mut session.shares, limits)?.boxed(Other::ShareFetch)
+            }
+            ApiKey::ShareGroupHeartbeat
+            | ApiKey::ShareGroupDescribe
+            | ApiKey::DescribeShareGroupOffsets
+            | ApiKey::AlterShareGroupOffsets
+            | ApiKey::DeleteShareGroupOffsets => {
+                shares::start(self, cx, &header, r, (session.peer, client_id))?.boxed(Other::Share)
+            }
             ApiKey::ApiVersions => Step::Answer(metadata::api_versions(cx.view, &header, r)?),
             ApiKey::DescribeCluster => Step::Answer(metadata::describe_cluster(self, cx.view, &header, r)?),
             ApiKey::DescribeConfigs => Step::Answer(configs::describe(self, cx.view, &header, r)?),
@@ -639,7 +688,7 @@ impl Kafka {
             Step::Answer(parts) if session.changes.is_empty() => {
                 self.stats.answered(header.api, cx.now - header.arrived);
                 if let Some(meter) = &session.meter
-                    && header.api == ApiKey::Fetch
+                    && matches!(header.api, ApiKey::Fetch | ApiKey::ShareFetch)
                     && header.throttle_ms == 0
                 {
                     meter.on_fetched(&self.config, cx.now, parts.iter().map(Bytes::len).sum());

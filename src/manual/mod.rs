@@ -14,3 +14,23 @@ struct Embed;
 #[cfg(all(doctest, feature = "node"))]
 #[doc = include_str!("../../docs/services.md")]
 struct Services;
+
+#[cfg(all(doctest, feature = "node"))]
+#[doc = include_str!("../../docs/queues.md")]
+struct Queues;
+
+#[cfg(test)]
+#[test]
+fn the_manual_lists_every_setting_of_groups() {
+    let mut table = "| setting | default | values | meaning |\n|---|---|---|---|".to_owned();
+    for setting in &crate::metadata::group_config::SETTINGS {
+        table += &format!(
+            "\n| `{}` | {} | {} | {} |",
+            setting.name,
+            setting.default,
+            setting.values(),
+            setting.doc
+        );
+    }
+    generated::hold("docs/queues.md", &table);
+}

@@ -17,6 +17,7 @@ use super::groups::GroupChange;
 use super::image::{Capabilities, DiskId, Endpoint, FeatureLevel, Incarnation, RegistrationEpoch};
 use super::key_values::StoreOp;
 use super::listeners::Advertised;
+use super::queues::QueueChange;
 use super::quotas::QuotaChange;
 use super::security::SecurityChange;
 
@@ -202,6 +203,8 @@ pub enum Command {
     /// Passes the lead of partitions to the replicas that their leaders have found to have better logs, and raises the
     /// cluster's feature level to [`FeatureLevel::REPAIR`].
     HandOver(Vec<Handover>),
+    /// Changes a share group, or the settings of any group. Needs [`FeatureLevel::QUEUES`].
+    Queue(QueueChange),
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -413,6 +416,7 @@ impl Command {
             Self::ChangeGroups { changes, .. } => 8 + changes.iter().map(GroupChange::weight).sum::<usize>(),
             Self::AlterQuotas(all) => all.iter().map(QuotaChange::weight).sum(),
             Self::Store(op) => op.weight(),
+            Self::Queue(change) => change.weight(),
             Self::HandOver(all) => HANDOVER_WEIGHT * all.len(),
             Self::Security(change) => change.weight(),
             Self::SetListeners { listeners, .. } => {
@@ -505,7 +509,7 @@ fn replica_sets(sets: &[Vec<NodeId>]) -> usize {
     3 + sets.iter().map(|set| replica_set(set)).sum::<usize>()
 }
 
-fn changes(changes: &[ConfigChange]) -> usize {
+pub(crate) fn changes(changes: &[ConfigChange]) -> usize {
     3 + changes.iter().map(|c| c.key.len() + c.op.operand().len() + 8).sum::<usize>()
 }
 

@@ -16,9 +16,11 @@ use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 
 use super::listeners::Advertised;
+use crate::group_config::GroupConfig;
 use crate::groups::{GroupUpdate, StoredGroup};
 use crate::key_values::KeyValues;
 use crate::placement::NodeLoad;
+use crate::queues::ShareGroup;
 use crate::quotas::{Entity, Rates};
 use crate::security::Security;
 
@@ -85,8 +87,10 @@ impl FeatureLevel {
     /// Nodes that support this level report a stalled disk. At this level and above, topics may commit by quorum,
     /// and belong to services.
     pub const QUORUM: Self = Self(7);
+    /// At this level and above, the metadata log may hold share groups and the settings of groups.
+    pub const QUEUES: Self = Self(8);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(7);
+    pub const HIGHEST: Self = Self(8);
 }
 
 impl Default for FeatureLevel {
@@ -137,6 +141,12 @@ pub struct Image {
     pub security: Security,
     /// The quotas of clients.
     pub quotas: OrdMap<Entity, Rates>,
+    /// The share groups, by name.
+    #[doc(hidden)]
+    pub share_groups: OrdMap<Arc<str>, Arc<ShareGroup>>,
+    /// The settings of groups, by name. They outlast their groups.
+    #[doc(hidden)]
+    pub group_configs: OrdMap<Arc<str>, Arc<GroupConfig>>,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
     /// An index that detects colliding topic names, such as `a.b` and `a_b`, which would get the same metric names. The
@@ -437,6 +447,10 @@ impl Image {
     /// Returns all consumer groups in the order of their names.
     pub fn groups(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<StoredGroup>)> {
         self.groups.iter()
+    }
+
+    pub(crate) fn has_group(&self, name: &str) -> bool {
+        self.groups.contains_key(name)
     }
 
     /// Changes a consumer group, or removes it. Returns false only when asked to remove a group that does not exist.

@@ -16,6 +16,8 @@ pub mod election;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod envelope;
 #[cfg_attr(not(internals), doc(hidden))]
+pub mod group_config;
+#[cfg_attr(not(internals), doc(hidden))]
 pub mod groups;
 pub mod image;
 #[cfg_attr(not(internals), doc(hidden))]
@@ -29,6 +31,8 @@ pub mod operation;
 #[doc(hidden)]
 pub mod patterns;
 pub mod placement;
+#[cfg_attr(not(internals), doc(hidden))]
+pub mod queues;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod quotas;
 pub mod request;

@@ -109,6 +109,9 @@ pub enum Request {
     Login(LoginCheck),
     /// An operator's request to describe the data directory or the Raft quorum, or to remove a node from the cluster.
     Operation(NodeOperation),
+    /// Changes share groups. Each change succeeds or fails by itself, and the reply is [`Reply::AlterConfigs`].
+    #[doc(hidden)]
+    Queues(Vec<super::queues::QueueChange>),
 }
 
 /// An action that an operator can take on a node.
@@ -273,6 +276,8 @@ pub enum ConfigResource {
     Cluster,
     /// One node (Kafka: broker resource named by its id).
     Node(NodeId),
+    /// The settings of one group, which need not exist yet.
+    Group(String),
 }
 
 /// Why the control core refused a request, with a message for the user.

@@ -23,9 +23,9 @@ pub fn new_offsets_topic(image: &Image) -> NewTopic {
     new_internal_topic(OFFSETS_TOPIC, image)
 }
 
-/// Whether `topic` is an internal topic, which only coordinators may write to.
+/// Whether `topic` is an internal topic, which clients may not write to.
 pub fn is_internal(topic: &str) -> bool {
-    topic == OFFSETS_TOPIC || topic == TRANSACTIONS_TOPIC
+    topic == OFFSETS_TOPIC || topic == TRANSACTIONS_TOPIC || crate::queues::is_ledger(topic)
 }
 
 /// Returns the request that creates the internal topic `name` on first use.

@@ -14,6 +14,7 @@ use highwater_shards::ids::{
 use serde::{Deserialize, Serialize};
 
 use super::envelope::{self, EnvelopeError, Schema};
+use super::group_config::GroupConfig;
 use super::groups::StoredGroup;
 use super::image::{
     Capabilities, DiskId, Endpoint, FeatureLevel, Image, Incarnation, NodeInfo, PartitionState,
@@ -21,10 +22,13 @@ use super::image::{
 };
 use super::key_values::KeyValues;
 use super::listeners::Advertised;
+use super::queues::ShareGroup;
 use super::quotas::{Entity, Rates};
 use super::security::Security;
 
-const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 7 };
+const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 8 };
+/// The snapshot schema used while the feature level is below [`FeatureLevel::QUEUES`]. It lacks [`Queues`].
+const WITHOUT_QUEUES: Schema = Schema { schema: 7, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::QUORUM`]. It lacks [`Assured`].
 const WITHOUT_QUORUM: Schema = Schema { schema: 6, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below 5. It lacks the [`Level5`] fields.
@@ -76,6 +80,9 @@ struct Level5 {
 
 /// The partitions with fewer assured copies than are wanted. They are encoded after the [`Level5`] fields.
 type Assured = Vec<(PartitionId, usize)>;
+
+/// The share groups, and the settings of groups. They are encoded after [`Assured`].
+type Queues = (Vec<(Arc<str>, Arc<ShareGroup>)>, Vec<(Arc<str>, Arc<GroupConfig>)>);
 
 #[derive(Serialize, Deserialize)]
 struct Node {
@@ -202,15 +209,25 @@ pub fn encode(image: &Image) -> Vec<u8> {
     if image.feature_level < FeatureLevel::QUORUM {
         return envelope::seal(WITHOUT_QUORUM, &(rest, level_5));
     }
-    envelope::seal(SNAPSHOT, &(rest, level_5, Assured::from_iter(image.assured.clone())))
+    let assured = Assured::from_iter(image.assured.clone());
+    if image.feature_level < FeatureLevel::QUEUES {
+        return envelope::seal(WITHOUT_QUEUES, &(rest, level_5, assured));
+    }
+    let queues: Queues =
+        (Vec::from_iter(image.share_groups.clone()), Vec::from_iter(image.group_configs.clone()));
+    envelope::seal(SNAPSHOT, &(rest, level_5, assured, queues))
 }
 
 /// Decodes a snapshot of any schema version. Fields that an older version lacks are left empty.
-fn open(bytes: &[u8]) -> Result<(WithStore, Level5, Assured), EnvelopeError> {
+fn open(bytes: &[u8]) -> Result<(WithStore, Level5, Assured, Queues), EnvelopeError> {
     let older = match envelope::open(SNAPSHOT, bytes) {
+        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_QUEUES.schema => {
+            let (rest, level_5, assured) = envelope::open(WITHOUT_QUEUES, bytes)?;
+            return Ok((rest, level_5, assured, Queues::default()));
+        }
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_QUORUM.schema => {
             let (rest, level_5) = envelope::open(WITHOUT_QUORUM, bytes)?;
-            return Ok((rest, level_5, Assured::new()));
+            return Ok((rest, level_5, Assured::new(), Queues::default()));
         }
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_LEVEL_5.schema => {
             envelope::open(WITHOUT_LEVEL_5, bytes)?
@@ -223,16 +240,19 @@ fn open(bytes: &[u8]) -> Result<(WithStore, Level5, Assured), EnvelopeError> {
         }
         opened => return opened,
     };
-    Ok((older, Level5::default(), Assured::new()))
+    Ok((older, Level5::default(), Assured::new(), Queues::default()))
 }
 
 /// Decodes the cluster metadata from the output of [`encode`]. A snapshot does not include this node's assignment of
 /// partitions to shards, so that assignment is empty.
 pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
-    let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5, assured) = open(bytes)?;
+    let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5, assured, queues) =
+        open(bytes)?;
     let mut image = Image::default();
     image.store = KeyValues::restore(store);
     image.assured = assured.into_iter().collect();
+    (image.share_groups, image.group_configs) =
+        (queues.0.into_iter().collect(), queues.1.into_iter().collect());
     image.security = level_5.security;
     image.quotas = level_5.quotas.into_iter().collect();
     image.revision = snapshot.revision;

@@ -131,11 +131,9 @@ pub fn boot_with(
     protocols: &[Protocol],
     executors: Option<Executors>,
 ) -> Result<Node, NodeError> {
-    if protocols.iter().filter(|protocol| protocol.address.is_some()).count() > PROTOCOLS_MAX {
-        let why = format!(
-            "a node serves at most {PROTOCOLS_MAX} protocols of the program, not {}",
-            protocols.len()
-        );
+    let listening = protocols.iter().filter(|protocol| protocol.address.is_some()).count();
+    if listening > PROTOCOLS_MAX {
+        let why = format!("a node serves at most {PROTOCOLS_MAX} protocols of the program, not {listening}");
         return Err(NodeError::Resources(why));
     }
     let memory = Memory::plan(config, memory_limit(), plan.shards.len());
@@ -143,7 +141,7 @@ pub fn boot_with(
         return Err(NodeError::Memory(why));
     }
     tracing::info!("memory: {memory}");
-    let mut certificates = Certificates::load(config, protocols.len()).map_err(NodeError::Tls)?;
+    let mut certificates = Certificates::load(config, listening).map_err(NodeError::Tls)?;
     let shard_count = u16::try_from(plan.shards.len()).expect("the plan is bounded by its keys");
     let reservations =
         Reservations::new(config.cores.reserved.clone(), shard_count).map_err(NodeError::Reserved)?;

@@ -20,8 +20,10 @@ use crate::kafka::{Kafka, Session as KafkaSession};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 
-/// Set in the tokens of the services' host, which shares the shard's in-process session with the residents'.
-pub(crate) const SERVICES_TOKEN: u64 = 1 << 62;
+/// The hosts of residents, services and queues share the shard's in-process session. The two highest bits of a token
+/// say whose it is. The residents have the other two values.
+pub(crate) const SERVICES_TOKEN: u64 = 0b01 << 62;
+pub(crate) const QUEUES_TOKEN: u64 = 0b11 << 62;
 
 /// A custom wire protocol that an application serves alongside Kafka when it uses Highwater as a library.
 #[derive(Clone)]
@@ -31,6 +33,8 @@ pub struct Protocol {
     make: Arc<dyn Fn(ShardId) -> Box<dyn Own> + Send + Sync>,
     /// Whether it is known not to count on partitions staying on their cores.
     pub(crate) is_movable: bool,
+    /// [`SERVICES_TOKEN`] or [`QUEUES_TOKEN`] for those hosts.
+    tokens: u64,
 }
 
 impl fmt::Debug for Protocol {
@@ -47,11 +51,15 @@ impl Protocol {
         F: Front<View = Arc<Image>, Request = Request, Reply = Reply>,
     {
         let make = move |shard| Box::new(Held { front: make(shard), acts: Vec::new() }) as Box<dyn Own>;
-        Self { address, make: Arc::new(make), is_movable: false }
+        Self { address, make: Arc::new(make), is_movable: false, tokens: 0 }
     }
 
     pub(crate) fn movable(self) -> Self {
         Self { is_movable: true, ..self }
+    }
+
+    pub(crate) fn hosting(self, tokens: u64) -> Self {
+        Self { tokens, ..self.movable() }
     }
 }
 
@@ -174,17 +182,19 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
     }
 }
 
-/// The hosts of residents and of services in one session.
-struct Both([Box<dyn Own>; 2]);
+/// Several hosts in one session, and which of them has which tokens.
+struct Hosts(Vec<Box<dyn Own>>, Vec<u64>);
 
-impl Both {
+impl Hosts {
+    /// Falls back on the first host, which is that of the residents if there are any.
     fn owner(&mut self, token: Token) -> &mut dyn Own {
-        &mut *self.0[usize::from(token.0 & SERVICES_TOKEN != 0)]
+        let at = self.1.iter().position(|tokens| *tokens == token.0 & QUEUES_TOKEN);
+        &mut *self.0[at.unwrap_or(0)]
     }
 }
 
-// Both hosts have the session `()`.
-impl Own for Both {
+// All hosts have the session `()`.
+impl Own for Hosts {
     fn is_raw(&self) -> bool {
         false
     }
@@ -207,7 +217,9 @@ impl Own for Both {
         partition: PartitionId,
         request: Bytes,
     ) {
-        self.0[1].on_call(cx, session, from, partition, request);
+        let tokens =
+            if highwater_queues::wire::Call::is_one(&request) { QUEUES_TOKEN } else { SERVICES_TOKEN };
+        self.owner(Token(tokens)).on_call(cx, session, from, partition, request);
     }
 
     fn on_view(&mut self, now: Instant, view: &Arc<Image>) {
@@ -227,8 +239,8 @@ impl Own for Both {
     }
 
     fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any> {
-        self.0[0].open(cx, peer);
-        self.0[1].open(cx, peer)
+        self.0.iter_mut().for_each(|own| _ = own.open(cx, peer));
+        Box::new(())
     }
 
     fn on_frame(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes) {
@@ -298,10 +310,12 @@ impl Fronts {
     ///   protocols, in order.
     pub fn new(kafka: Kafka, kafka_listeners: u8, own: &[Protocol], shard: ShardId) -> Self {
         let inside = own.iter().position(|protocol| protocol.address.is_none());
+        let tokens =
+            Vec::from_iter(own.iter().skip(inside.unwrap_or(own.len())).map(|protocol| protocol.tokens));
         let mut own: Vec<_> = own.iter().map(|protocol| (protocol.make)(shard)).collect();
-        if let Some(at) = inside.filter(|at| own.len() == at + 2) {
-            let (services, residents) = (own.remove(at + 1), own.remove(at));
-            own.push(Box::new(Both([residents, services])));
+        if let Some(at) = inside.filter(|_| tokens.iter().any(|tokens| *tokens != 0)) {
+            let hosts = own.split_off(at);
+            own.push(Box::new(Hosts(hosts, tokens)));
         }
         Self { kafka, kafka_acts: Vec::new(), kafka_listeners, own, inside }
     }

@@ -40,6 +40,8 @@ mod own_files;
 mod owner;
 #[cfg(feature = "metrics")]
 mod page;
+#[cfg(feature = "metrics")]
+pub(crate) mod queues;
 #[cfg(feature = "node")]
 mod reserve;
 #[cfg(feature = "node")]

@@ -133,6 +133,17 @@ fn missing(backup: &Image, now: &Image, differences: &mut Vec<String>) -> Vec<It
         let changes = vec![QuotaChange { entity: entity.clone(), rates }];
         add("quota", &format!("{entity:?}"), vec![Request::AlterQuotas { changes, validate_only: false }]);
     }
+    for (name, config) in
+        backup.group_configs.iter().filter(|(name, _)| !now.group_configs.contains_key(*name))
+    {
+        let set = |(key, value): (&String, &String)| ConfigChange {
+            key: key.clone(),
+            op: ConfigOp::Set(value.clone()),
+        };
+        let (resource, changes) = (ConfigResource::Group(name.to_string()), config.iter().map(set).collect());
+        let resources = vec![AlterConfig { resource, changes }];
+        add("group setting", name, vec![Request::AlterConfigs { resources, validate_only: false }]);
+    }
     // A service makes its own topics, and what it skipped in an old log means nothing in a new one.
     for topic in backup.topics().filter(|topic| !is_internal(&topic.name) && Purpose::of(topic).is_none()) {
         differences.extend(now.topic(&topic.name).into_iter().flat_map(|found| compare(topic, found)));

@@ -394,7 +394,9 @@ fn a_node_that_was_away_follows_a_leader_whose_disk_was_replaced_meanwhile() {
     nodes[2].take().unwrap().kill();
     fs::remove_dir_all(&homes[2].data).unwrap();
     let admin = homes[0].admin.to_string();
-    let succeed = |command, node| wait_for(command, || highwater(&["cluster", command, node, "--admin", &admin]).0.then_some(()));
+    let succeed = |command, node| {
+        wait_for(command, || highwater(&["cluster", command, node, "--admin", &admin]).0.then_some(()))
+    };
     succeed("replace", "3");
     nodes[2] = Some(homes[2].start());
     succeed("transfer-leader", "--to=3");

@@ -38,6 +38,7 @@ mod own_files;
 mod partitions;
 mod peers;
 mod process;
+mod queues;
 mod quorum;
 mod rack;
 mod reassign;

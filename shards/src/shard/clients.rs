@@ -76,7 +76,7 @@ impl<F: Front> Default for Clients<F> {
 
 impl<F: Front> Clients<F> {
     pub fn len(&self) -> usize {
-        self.by_id.len()
+        self.by_id.len() - usize::from(self.by_id.contains_key(&ConnId::INSIDE))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -129,7 +129,7 @@ impl<F: Front> Shard<F> {
     }
 
     fn on_opened(&mut self, conn: ConnId, peer: SocketAddr) {
-        self.replicas.stats.connections_opened += 1;
+        self.replicas.stats.connections_opened += u64::from(conn != ConnId::INSIDE);
         let old = self.clients.by_id.insert(conn, Client::new(peer, self.stop != Stop::No));
         assert!(old.is_none(), "a connection id is never used twice");
         if self.stop != Stop::No {
@@ -181,8 +181,10 @@ impl<F: Front> Shard<F> {
     }
 
     fn on_frame(&mut self, conn: ConnId, frame: Bytes) {
-        self.replicas.stats.frames += 1;
-        self.replicas.stats.bytes_received += frame.len() as u64 + 4;
+        if conn != ConnId::INSIDE {
+            self.replicas.stats.frames += 1;
+            self.replicas.stats.bytes_received += frame.len() as u64 + 4;
+        }
         let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
         if client.closing {
             return;
@@ -233,7 +235,9 @@ impl<F: Front> Shard<F> {
             let frames = std::mem::take(&mut client.waiting).into();
             self.with_session(conn, |front, cx, session| front.on_hang_up(cx, session, frames));
         }
-        *self.clients.closed.entry(reason).or_default() += 1;
+        if conn != ConnId::INSIDE {
+            *self.clients.closed.entry(reason).or_default() += 1;
+        }
         self.with_session(conn, |front, cx, session| front.on_closed(cx, session));
         if let Some(client) = self.clients.by_id.remove(&conn) {
             self.clients.unsent_bytes -= client.unsent_bytes;

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 
 use crate::cli::NodeArgs;
 pub use crate::cli::values::Position;
-use crate::cli::values::{Target, position, target};
+use crate::cli::values::{Target, key_and_value, position, target};
 
 /// The examples and notes at the end of `highwater group --help`.
 pub const HELP: &str = "\
@@ -14,6 +14,8 @@ Examples:
   highwater group reset-offsets billing --to earliest
   highwater group reset-offsets billing --topic orders:3 --to 250000 --execute
   highwater group delete billing
+  highwater group alter mailers --set share.delivery.count.limit=10
+  highwater group redrive mailers
 
 Offsets can be reset while the group has no members. `reset-offsets` shows what it would do, and does it with --execute.
 ";
@@ -29,6 +31,10 @@ pub enum GroupCommand {
     ResetOffsets(ResetArgs),
     /// Delete groups that have no members, and their committed offsets
     Delete(GroupArgs),
+    /// Put the dead letters of a share group back into its queue
+    Redrive(RedriveArgs),
+    /// Show or change the settings of a group, which need not exist yet
+    Alter(SettingsArgs),
 }
 
 /// The arguments of `highwater group describe` and `highwater group delete`.
@@ -37,6 +43,36 @@ pub struct GroupArgs {
     /// Names of the groups
     #[arg(required = true, value_name = "GROUP")]
     pub names: Vec<String>,
+    /// The bootstrap addresses, output format and timeout.
+    #[command(flatten)]
+    pub node: NodeArgs,
+}
+
+/// The arguments of `highwater group alter`.
+#[derive(Debug, Args)]
+#[non_exhaustive]
+pub struct SettingsArgs {
+    /// The name of the group
+    #[arg(value_name = "GROUP")]
+    pub group: String,
+    /// Set a setting; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
+    pub set: Vec<(String, String)>,
+    /// Return a setting to its default; may be repeated
+    #[arg(long, value_name = "KEY")]
+    pub unset: Vec<String>,
+    /// The bootstrap addresses, output format and timeout.
+    #[command(flatten)]
+    pub node: NodeArgs,
+}
+
+/// The arguments of `highwater group redrive`.
+#[derive(Debug, Args)]
+#[non_exhaustive]
+pub struct RedriveArgs {
+    /// The name of the share group
+    #[arg(value_name = "GROUP")]
+    pub group: String,
     /// The bootstrap addresses, output format and timeout.
     #[command(flatten)]
     pub node: NodeArgs,

@@ -6,6 +6,9 @@
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock and waits")]
 
 pub mod args;
+mod redrive;
+mod settings;
+mod shares;
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -49,6 +52,8 @@ impl GroupCommand {
             Self::Describe(args) => describe(args, out),
             Self::ResetOffsets(args) => reset(args, out),
             Self::Delete(args) => delete(args, out),
+            Self::Alter(args) => settings::run(args, out),
+            Self::Redrive(args) => redrive::run(args, out),
         }
     }
 }
@@ -280,7 +285,7 @@ fn describe(args: &GroupArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let mut outcome = Outcome::new(args.node.json);
     for name in &args.names {
         match describe_one(&args.node, name) {
-            Ok((group, progress)) => outcome.done(text_of(&group, &progress), json_of(&group, &progress)),
+            Ok((text, json)) => outcome.done(text, json),
             Err(failure) if failure.status == ExitStatus::Refused => outcome.failures.push(failure.message),
             Err(failure) => return Err(failure),
         }
@@ -288,11 +293,11 @@ fn describe(args: &GroupArgs, out: &mut dyn Write) -> Result<(), Failure> {
     outcome.finish(&[], 0, out)
 }
 
-fn describe_one(
-    node: &NodeArgs,
-    name: &str,
-) -> Result<(Description, BTreeMap<Partition, Progress>), Failure> {
+fn describe_one(node: &NodeArgs, name: &str) -> Result<(String, Value), Failure> {
     let mut client = coordinator(node, name)?;
+    if let Some(group) = shares::find(&mut client, name) {
+        return shares::describe(&mut client, &group);
+    }
     let group = find(&mut client, name)?;
     let mut all: BTreeMap<Partition, Progress> = BTreeMap::new();
     for (partition, offset) in committed(&mut client, name)? {
@@ -311,7 +316,7 @@ fn describe_one(
             progress.end = end;
         }
     }
-    Ok((group, all))
+    Ok((text_of(&group, &all), json_of(&group, &all)))
 }
 
 fn text_of(group: &Description, all: &BTreeMap<Partition, Progress>) -> String {
@@ -395,7 +400,8 @@ fn delete(args: &GroupArgs, out: &mut dyn Write) -> Result<(), Failure> {
 
 fn reset(args: &ResetArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let mut client = coordinator(&args.node, &args.group)?;
-    let before = committed(&mut client, &args.group)?;
+    let is_share = shares::find(&mut client, &args.group).is_some();
+    let before = if is_share { shares::starts } else { committed }(&mut client, &args.group)?;
     let mut names: Vec<String> = match args.targets.is_empty() {
         true => before.keys().map(|(topic, _)| topic.clone()).collect(),
         false => args.targets.iter().map(|target| target.topic.clone()).collect(),
@@ -412,6 +418,7 @@ fn reset(args: &ResetArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let known = metadata(&mut args.node.connect()?, Some(&names))?;
     let wanted = wanted(args, &known, &before)?;
     let mut after = positions(args, &known, &wanted)?;
+    let commit = if is_share { shares::alter } else { commit };
     let refusals = if args.execute { commit(&mut client, &args.group, &after)? } else { BTreeMap::new() };
     after.retain(|at, _| !refusals.contains_key(at));
     if !after.is_empty() {

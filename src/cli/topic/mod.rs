@@ -20,6 +20,7 @@ use std::io::{Read, Write};
 use highwater_shards::ids::TopicId;
 use serde_json::{Value, json};
 
+pub(in crate::cli) use self::router::Router;
 use crate::cli::connect::Connection;
 use crate::cli::output::{self, Align, Outcome, Table, count, or_dash, pretty, print, printable};
 use crate::cli::{CreateArgs, DeleteArgs, DescribeArgs, NodeArgs, TopicCommand};

@@ -27,7 +27,7 @@ const RETRIABLE: [ErrorCode; 7] = [
     ErrorCode::OffsetNotAvailable,
 ];
 
-pub(super) struct Router<'a> {
+pub(in crate::cli) struct Router<'a> {
     node: &'a NodeArgs,
     target: &'a Target,
     brokers: Vec<Leader>,

@@ -4,6 +4,7 @@
 
 use super::*;
 use highwater_metadata::node_config;
+use highwater_metadata::queues::{Edit, QueueChange};
 use highwater_metadata::quotas::QuotaChange;
 use highwater_metadata::topic_config::{self, feature_level, feature_level_of_value};
 
@@ -18,7 +19,8 @@ pub(super) fn alter(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_
             change.op != ConfigOp::Delete || can_be_set(resource, &change.key, basis.image)
         };
         let changes: Vec<_> = changes.iter().filter(has_effect).cloned().collect();
-        levels.push(level_of(changes.iter().map(setting)));
+        let is_group = matches!(resource, ConfigResource::Group(_));
+        levels.push(if is_group { FeatureLevel::QUEUES } else { level_of(changes.iter().map(setting)) });
         let check_all = |changes: &[ConfigChange]| {
             changes.iter().map(setting).try_for_each(|(name, value)| check(name, value, basis))
         };
@@ -34,6 +36,10 @@ pub(super) fn alter(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_
                 ConfigResource::Cluster => {
                     check_all(&changes)?;
                     plan.push(Command::SetClusterConfig(changes), vec![slot], 0);
+                }
+                ConfigResource::Group(group) => {
+                    let change = QueueChange { group: group.clone(), edit: Edit::Configure(changes) };
+                    super::queues::push(plan, slot, change, basis.image)?;
                 }
                 ConfigResource::Node(node) => {
                     node_config::change(&BTreeMap::new(), &changes)?;
@@ -67,6 +73,7 @@ pub(super) fn alter_quotas(plan: &mut Plan, changes: &[QuotaChange], basis: &Bas
 fn can_be_set(resource: &ConfigResource, key: &str, image: &Image) -> bool {
     match resource {
         ConfigResource::Node(_) => node_config::names().any(|name| name == key),
+        ConfigResource::Group(_) => true,
         _ => topic_config::names().any(|name| name == key) && feature_level(key) <= image.feature_level,
     }
 }

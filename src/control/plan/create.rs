@@ -11,6 +11,7 @@ use crate::limits::PARTITIONS_PER_REQUEST_MAX;
 use highwater_metadata::apply::PARTITIONS_PER_TOPIC_MAX;
 use highwater_metadata::command::{CreatePartitions, CreateTopic};
 use highwater_metadata::placement::{Load, NewPartitions, NodeView, PlacementError};
+use highwater_metadata::queues::is_ledger;
 use highwater_metadata::request::{MorePartitions, NewTopic};
 use highwater_metadata::slots::new_internal_topic;
 use highwater_metadata::topic_config::shorten;
@@ -59,6 +60,12 @@ fn new_topic(
 ) -> Result<CreateTopic, Refusal> {
     let id = draw_topic_id(basis.entropy);
     basis.image.check_new_name(&topic.name, topic.automatic)?;
+    if is_ledger(&topic.name) {
+        return Err(Refusal::new(
+            Why::InvalidTopicName,
+            "such names are reserved for the state of share groups",
+        ));
+    }
     let mut config: Vec<(String, String)> = Vec::new();
     for (name, value) in &topic.config {
         let Some(value) = value else {

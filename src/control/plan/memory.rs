@@ -4,9 +4,12 @@
 //! applying a command, which must have the same result on every node.
 
 use highwater_metadata::image::Image;
+use highwater_metadata::queues::{Edit, QueueChange};
+use highwater_metadata::request::ConfigResource;
 use highwater_metadata::request::{MorePartitions, NewTopic, Refusal, Request, Why};
 use highwater_metadata::security::SecurityChange;
 use highwater_metadata::slots::is_internal;
+use highwater_shards::ids::TopicId;
 
 use super::{Basis, Plan};
 
@@ -18,6 +21,8 @@ const PARTITION_BYTES: usize = 512;
 const REPLICA_BYTES: usize = 4 * 1024;
 /// The memory that every node takes for a user, an ACL or a client's quotas.
 const RULE_BYTES: usize = 1024;
+/// One share group in one partition.
+const QUEUE_BYTES: usize = 1024;
 
 impl Plan {
     /// Refuses the request's remaining items if they do not all fit into `bytes_max`.
@@ -48,6 +53,20 @@ impl Plan {
             Request::AlterQuotas { changes, .. } => more_rules(self.sum(changes, |change| {
                 if image.quotas.contains_key(&change.entity) { 0 } else { RULE_BYTES }
             })),
+            Request::Queues(changes) => {
+                let (_, used, ..) = partitions(0);
+                let growth = self.sum(changes, |change| queue_bytes(change, image));
+                ("topics, partitions and share groups", used + of_groups(image), growth, bytes_max)
+            }
+            Request::AlterConfigs { resources, .. } => {
+                let growth = self.sum(resources, |alter| match &alter.resource {
+                    ConfigResource::Group(name) if image.config_of_group(name).is_empty() => {
+                        group_bytes(name)
+                    }
+                    _ => 0,
+                });
+                ("share groups and the settings of groups", of_groups(image), growth, bytes_max / 4)
+            }
             _ => return,
         };
         if growth > 0 && used + growth > bytes_max {
@@ -98,4 +117,37 @@ fn added_bytes(more: &MorePartitions, image: &Image) -> usize {
     let Some(topic) = image.topic(&more.topic) else { return 0 };
     let added = (more.total as usize).saturating_sub(topic.partitions.len());
     bytes_of(image, 0, added, added * topic.partitions.head().map_or(1, |first| first.replicas.len()))
+}
+
+fn group_bytes(name: &str) -> usize {
+    RULE_BYTES + name.len()
+}
+
+/// Returns the memory of share groups and of the settings of groups. Each queue takes some on its leader, even if idle.
+fn of_groups(image: &Image) -> usize {
+    let names = image.group_configs.keys().chain(image.share_groups.keys());
+    let subscriptions = image.share_groups.values().flat_map(|group| group.iter());
+    names.map(|name| group_bytes(name)).sum::<usize>()
+        + subscriptions
+            .map(|(topic, own)| own.bytes() + QUEUE_BYTES * partitions_of(*topic, image))
+            .sum::<usize>()
+}
+
+fn partitions_of(topic: TopicId, image: &Image) -> usize {
+    image.topic_by_id(topic).map_or(0, |topic| topic.partitions.len())
+}
+
+fn queue_bytes(QueueChange { group, edit }: &QueueChange, image: &Image) -> usize {
+    let known = image.share_groups.get(group.as_str());
+    let of_topic = match *edit {
+        Edit::Open(Some(id)) | Edit::Seek(id, _) if known.is_none_or(|group| !group.contains_key(&id)) => {
+            let (count, topic) = (partitions_of(id, image), image.topic_by_id(id));
+            let replicas =
+                topic.map_or(0, |topic| topic.partitions.iter().map(|state| state.replicas.len()).sum());
+            let lacks_ledger = image.ledger_of(id).is_none();
+            QUEUE_BYTES * count + if lacks_ledger { bytes_of(image, 1, count, replicas) } else { 0 }
+        }
+        _ => 0,
+    };
+    of_topic + if known.is_none() { group_bytes(group) } else { 0 }
 }

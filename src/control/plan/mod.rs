@@ -9,6 +9,7 @@ mod configs;
 mod create;
 mod memory;
 mod partitions;
+mod queues;
 mod security;
 mod services;
 
@@ -84,6 +85,9 @@ impl Terms {
                 (REQUEST_TIMEOUT, *validate_only, resources.len(), |results| {
                     Reply::AlterConfigs(results.each(|_| ()))
                 })
+            }
+            Request::Queues(changes) => {
+                (REQUEST_TIMEOUT, false, changes.len(), |results| Reply::AlterConfigs(results.each(|_| ())))
             }
             Request::AlterQuotas { changes, validate_only } => {
                 (REQUEST_TIMEOUT, *validate_only, changes.len(), |results| {
@@ -222,6 +226,7 @@ impl Plan {
                 plan.push(Command::SetFeatureLevel(FeatureLevel(*level)), vec![0], 0);
             }
             Request::Security(changes) => security::changes(&mut plan, changes, basis.image),
+            Request::Queues(changes) => queues::changes(&mut plan, changes, basis.image),
             Request::Login(_) => {}
             Request::Operation(_) => {
                 plan.refuse(0, Refusal::new(Why::InvalidRequest, "only a running node can answer this"))
@@ -512,10 +517,10 @@ fn resolve(topic: &TopicRef, image: &Image) -> Result<TopicId, Refusal> {
 /// coordinators would no longer find their state.
 fn check_internal(id: TopicId, image: &Image) -> Result<(), Refusal> {
     if let Some(name) = image.topic_by_id(id).map(|topic| &*topic.name).filter(|name| is_internal(name)) {
-        let content = if name == OFFSETS_TOPIC {
-            "the offsets of consumer groups"
-        } else {
-            "the state of transactions"
+        let content = match name {
+            OFFSETS_TOPIC => "the offsets of consumer groups",
+            TRANSACTIONS_TOPIC => "the state of transactions",
+            _ => "the state of a topic's share groups",
         };
         let words = format!("'{name}' holds {content} and stays as it is");
         return Err(Refusal::new(Why::InvalidTopicName, words));

@@ -44,11 +44,6 @@ use highwater_metadata::image::Image;
 
 /// The default session timeout.
 pub const SESSION: Duration = Duration::from_secs(45);
-/// The longest interval between a member's heartbeats.
-const HEARTBEAT_MAX: Duration = Duration::from_secs(5);
-/// The heartbeat interval is at most the session timeout divided by this number. Kafka's defaults have the same ratio:
-/// 45 s to 5 s.
-const HEARTBEATS_PER_SESSION: u32 = 9;
 /// Estimated bytes that each subscribed partition adds to the group's stored state. Used to check the group size limit.
 const PARTITION_BYTES: usize = 20;
 /// The memory that the coordinator takes for a member, beyond the member's stored state.
@@ -338,6 +333,8 @@ impl Group {
         }
         self.update(cx, id, new, beat.topics.clone(), beat.owned.as_ref());
         let member = self.members.get_mut(id).expect("it was just updated");
+        // The group's settings may have changed.
+        self.session = cx.consumer_session;
         member.expires = cx.now + self.session;
         let kept = &member.kept;
         let has_subscription = beat.topics.is_some() || beat.pattern.is_some();
@@ -348,7 +345,7 @@ impl Group {
             member: id.clone(),
             epoch: kept.epoch,
             assigned: is_told.then(|| plain(&kept.assigned)),
-            heartbeat_interval: HEARTBEAT_MAX.min(self.session / HEARTBEATS_PER_SESSION),
+            heartbeat_interval: cx.image.times_of_group(&beat.group, "consumer", self.session).0,
         })
     }
 

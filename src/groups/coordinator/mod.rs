@@ -10,6 +10,7 @@
 mod memory;
 mod removal;
 mod sessions;
+mod shares;
 mod storing;
 mod transactional;
 
@@ -52,6 +53,7 @@ const PROTOCOLS_MAX: usize = 100;
 enum Timer {
     Group(u64),
     Expire,
+    Shares,
 }
 
 /// The coordinator's statistics, for metrics.
@@ -142,6 +144,8 @@ pub struct Coordinator {
     /// The partition count of the offsets topic.
     slot_count: usize,
     groups: BTreeMap<String, Box<Known>>,
+    /// The share groups that have members.
+    shares: BTreeMap<String, shares::ShareGroup>,
     /// The memory of the groups and their offsets.
     group_share: Share,
     member_share: Share,
@@ -186,6 +190,7 @@ impl Coordinator {
             image_at: Instant::ZERO,
             slot_count: 0,
             groups: BTreeMap::new(),
+            shares: BTreeMap::new(),
             group_share: Share::default(),
             member_share: Share::default(),
             uncommitted: Uncommitted::default(),
@@ -209,10 +214,17 @@ impl Coordinator {
 
     /// Returns the current counts, for metrics. Iterates over all groups.
     pub fn stats(&self) -> GroupStats {
-        let members = self.groups.values().map(|known| known.group.members() as u64).sum();
+        let members = self.groups.values().map(|known| known.group.members());
+        let members =
+            members.chain(self.shares.values().map(shares::ShareGroup::members)).sum::<usize>() as u64;
         let topics = self.groups.values().flat_map(|known| known.offsets.topics());
         let offsets = topics.map(|(_, partitions)| partitions.len() as u64).sum();
-        GroupStats { groups: self.groups.len() as u64, members, offsets, ..self.stats }
+        GroupStats {
+            groups: (self.groups.len() + self.list_shares().count()) as u64,
+            members,
+            offsets,
+            ..self.stats
+        }
     }
 
     /// Returns the committed offsets of all groups, ordered by group, topic and partition.
@@ -249,6 +261,7 @@ impl Coordinator {
                 self.end(commit.group(), commit.waiter, Err(GroupError::NotCoordinator));
             }
             self.drop_groups(draw, index);
+            self.drop_share_members(index);
             self.answer_fetches(index);
         }
         self.slot_count = image.offsets_topic().map_or(0, |topic| topic.partitions.len());
@@ -318,7 +331,7 @@ impl Coordinator {
             now: self.now,
             wall_ms: self.wall_ms,
             first_delay: self.first_delay,
-            consumer_session: self.consumer_session,
+            consumer_session: self.image.times_of_group(name, "consumer", self.consumer_session).1,
             image: &self.image,
             draw,
             replies: &mut self.replies,
@@ -472,6 +485,13 @@ impl Coordinator {
                 };
                 GroupReply::DescribeConsumers(groups.iter().map(describe).collect())
             }
+            GroupRequest::ShareHeartbeat(beat) => GroupReply::ConsumerHeartbeat(
+                named(self, &beat.group).and_then(|()| self.share_heartbeat(*beat)),
+            ),
+            GroupRequest::DescribeShares { groups } => {
+                let describe = |group: &String| named(self, group).and_then(|()| self.describe_share(group));
+                GroupReply::DescribeConsumers(groups.iter().map(describe).collect())
+            }
             GroupRequest::Delete { groups } => return self.delete(ask, &groups, leads),
         };
         self.replies.push((ask, reply));
@@ -479,7 +499,7 @@ impl Coordinator {
 
     /// Validates a JoinGroup request, and creates the group if this is its first member.
     fn may_join(&mut self, join: &Join) -> Result<(), GroupError> {
-        if join.protocols.len() > PROTOCOLS_MAX {
+        if join.protocols.len() > PROTOCOLS_MAX || self.is_share_group(&join.group) {
             return Err(GroupError::InconsistentProtocol);
         }
         if join.member.is_empty() {
@@ -500,6 +520,9 @@ impl Coordinator {
     fn may_beat(&mut self, beat: &ConsumerHeartbeat) -> Result<(), GroupError> {
         if beat.pattern.as_ref().is_some_and(|pattern| !is_pattern(pattern)) {
             return Err(GroupError::InvalidPattern);
+        }
+        if self.is_share_group(&beat.group) {
+            return Err(GroupError::UnknownGroup);
         }
         if beat.epoch == 0 {
             self.admit_member(&beat.group)?;
@@ -526,6 +549,7 @@ impl Coordinator {
         match self.groups.get(&commit.caller.group) {
             Some(known) if known.is_going => Err(GroupError::NotAvailable),
             Some(known) => known.group.check_commit(&self.image, commit),
+            None if self.is_share_group(&commit.caller.group) => Err(GroupError::UnknownGroup),
             None if commit.caller.generation < 0 => Ok(()),
             None if commit.knows_missing_groups => Err(GroupError::UnknownGroup),
             None => Err(GroupError::IllegalGeneration),
@@ -590,7 +614,9 @@ impl Coordinator {
             protocol_type: known.group.protocol_type().to_owned(),
             state: known.group.state(),
         });
-        let all = listed.filter(|l| is_wanted(&filter.states, l.state) && is_wanted(&filter.types, l.kind));
+        let all = listed
+            .chain(self.list_shares())
+            .filter(|l| is_wanted(&filter.states, l.state) && is_wanted(&filter.types, l.kind));
         Ok(all.collect())
     }
 
@@ -706,7 +732,8 @@ impl Coordinator {
                 continue;
             }
             // The last coordinator may go on to confirm sessions until its lease is over.
-            self.replace_group(&name, Group::restored(self.now + self.lease, self.consumer_session, &stored));
+            let (_, session) = self.image.times_of_group(&name, "consumer", self.consumer_session);
+            self.replace_group(&name, Group::restored(self.now + self.lease, session, &stored));
         }
         let names = self.groups.keys().filter(|name| slot_of(name, self.slot_count) == index);
         names.cloned().collect::<Vec<_>>().iter().for_each(|name| self.remove_orphans(name));
@@ -762,6 +789,7 @@ impl Coordinator {
                         );
                     }
                 }
+                Timer::Shares => self.expire_share_members(),
                 Timer::Expire => {
                     self.expire();
                     self.timers.set(Timer::Expire, self.now + EXPIRE_EVERY.min(self.offsets_retention));

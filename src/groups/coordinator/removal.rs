@@ -93,6 +93,12 @@ impl Coordinator {
         for (at, name) in groups.iter().enumerate() {
             let checked = if leads { self.check(name) } else { Err(GroupError::NotCoordinator) };
             let result = checked.and_then(|()| match self.groups.get(name) {
+                None if self.shares.contains_key(name) => Err(GroupError::NotEmpty),
+                // The removal of any group of this name removes the share group.
+                None if self.is_share_group(name) => {
+                    self.add_group(name, Default::default(), Default::default());
+                    Ok(())
+                }
                 None => Err(GroupError::UnknownGroup),
                 Some(known) if !known.group.is_empty() => Err(GroupError::NotEmpty),
                 Some(_) => Ok(()),
@@ -133,9 +139,10 @@ impl Coordinator {
     /// Reports the result of a group's removal to the waiting requests. On error the group is kept.
     pub(super) fn end_removal(&mut self, group: &str, result: Result<(), GroupError>) {
         let Some(known) = self.groups.get_mut(group) else { return };
+        let stands_in = known.is_going && self.image.share_groups.contains_key(group);
         (known.is_going, known.is_emptied) = (false, false);
         let waiters = std::mem::take(&mut known.removed_by);
-        if result.is_ok() {
+        if result.is_ok() || stands_in {
             self.replies.append(&mut known.after_store);
             self.forget(group);
         } else if known.group.has_to_store() {
@@ -156,6 +163,7 @@ impl Coordinator {
         for name in names {
             // While the slot is read or a commit or transaction is under way, the group's newest offsets are unknown.
             if self.check(&name).is_err()
+                || self.is_share_group(&name)
                 || self.pending(&name).next().is_some()
                 || self.uncommitted.partitions(&name).next().is_some()
             {

@@ -29,6 +29,7 @@ pub mod produce;
 pub mod quotas;
 pub mod replicas;
 pub mod security;
+pub mod shares;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod topic_partitions;

@@ -108,8 +108,8 @@ impl Meter {
         let charge = |quota, amount| self.charge(config, now, quota, amount);
         let announced = match header.api {
             ApiKey::Produce => charge(Quota::Produce, header.bytes as f64),
-            ApiKey::Fetch if self.has_waited => Duration::ZERO,
-            ApiKey::Fetch => charge(Quota::Fetch, 0.0),
+            ApiKey::Fetch | ApiKey::ShareFetch if self.has_waited => Duration::ZERO,
+            ApiKey::Fetch | ApiKey::ShareFetch => charge(Quota::Fetch, 0.0),
             _ if self.allowances[Quota::Mutations as usize].is_none() => Duration::ZERO,
             _ => match mutations(config, image, header, &mut r)? {
                 0 => Duration::ZERO,
@@ -132,7 +132,7 @@ impl Meter {
         if header.number == 0 {
             other = other.max(charge(Quota::Connections, 1.0));
         }
-        if header.api == ApiKey::Fetch {
+        if matches!(header.api, ApiKey::Fetch | ApiKey::ShareFetch) {
             self.has_waited = header.throttle_ms > 0;
         }
         Ok(announced.max(other.min(UNANNOUNCED_MAX)))

@@ -28,7 +28,7 @@ pub(crate) fn authorize(
             check(Operation::Describe, &fetch.group)
         }
         GroupRequest::DeleteOffsets { group, .. } => check(Operation::Delete, group),
-        GroupRequest::ConsumerHeartbeat(beat) => {
+        GroupRequest::ConsumerHeartbeat(beat) | GroupRequest::ShareHeartbeat(beat) => {
             check(Operation::Read, &beat.group)?;
             beat.subject = Some(subject.clone());
             let describe =
@@ -40,6 +40,7 @@ pub(crate) fn authorize(
         // `permitted` has chosen the groups.
         GroupRequest::Describe { groups }
         | GroupRequest::DescribeConsumers { groups }
+        | GroupRequest::DescribeShares { groups }
         | GroupRequest::Delete { groups } => {
             if groups.is_empty() {
                 Err(GroupError::GroupDenied)

@@ -75,6 +75,13 @@ fn every_request(random: &mut Random) -> Vec<(ApiKey, i16, Bytes)> {
     of::<transactions::ListTransactionsRequest>(random, &mut all);
     of::<consumer_heartbeat::ConsumerGroupHeartbeatRequest>(random, &mut all);
     of::<consumer_describe::ConsumerGroupDescribeRequest>(random, &mut all);
+    of::<crate::messages::shares::ShareGroupHeartbeatRequest>(random, &mut all);
+    of::<crate::messages::shares::ShareGroupDescribeRequest>(random, &mut all);
+    of::<crate::messages::shares::ShareFetchRequest>(random, &mut all);
+    of::<crate::messages::shares::ShareAcknowledgeRequest>(random, &mut all);
+    of::<crate::messages::shares::DescribeShareGroupOffsetsRequest>(random, &mut all);
+    of::<crate::messages::shares::AlterShareGroupOffsetsRequest>(random, &mut all);
+    of::<crate::messages::shares::DeleteShareGroupOffsetsRequest>(random, &mut all);
     assert!(ApiKey::ALL.iter().all(|api| all.iter().any(|(listed, ..)| listed == api)), "an API is missing");
     // Requests that name existing topics run through more code.
     for version in 0..=13 {

@@ -17,6 +17,7 @@ mod quotas;
 mod racks;
 mod replicas;
 mod rights;
+mod shares;
 mod transactions;
 
 use std::collections::BTreeMap;

@@ -204,6 +204,7 @@ fn reply(request: Request) -> Reply {
         }
         Request::Group(request) => Reply::Group(request.refused(GroupError::NotCoordinator)),
         Request::Security(changes) => Reply::Security(changes.iter().map(|_| Ok(Vec::new())).collect()),
+        Request::Queues(changes) => Reply::AlterConfigs(vec![Ok(()); changes.len()]),
         Request::Login(_) => panic!("the listener has no SASL"),
         Request::AlterQuotas { changes, .. } => Reply::AlterQuotas(vec![Ok(()); changes.len()]),
         Request::Operation(_) => Reply::Operation(Ok(Report::LogDir(LogDir::default()))),

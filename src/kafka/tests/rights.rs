@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use super::*;
+use crate::messages::shares;
 use crate::messages::{
     admin, api_versions, cluster, configs, consumer_describe, consumer_heartbeat, controller, coordinator,
     groups, log_dirs, metadata, offsets, quotas, replicas, security, topic_partitions, transactions as txn,
@@ -350,6 +351,41 @@ fn check(api: ApiKey, v: i16) -> ApiKey {
             &[(Describe, GROUP)],
             m!(consumer_describe::ConsumerGroupDescribeRequest, group_ids = g()),
         ),
+        ApiKey::ShareGroupHeartbeat => {
+            let topics = vec![events()];
+            let request = m!(
+                shares::ShareGroupHeartbeatRequest,
+                group_id = "g",
+                member_id = "m",
+                subscribed_topic_names = topics
+            );
+            needs(v, &[(Read, GROUP), (Describe, EVENTS)], request)
+        }
+        ApiKey::ShareGroupDescribe => {
+            needs(v, &[(Describe, GROUP)], m!(shares::ShareGroupDescribeRequest, group_ids = g()))
+        }
+        ApiKey::ShareFetch => needs(v, &[(Read, GROUP), (Read, EVENTS)], super::shares::fetch(0, &[0], &[])),
+        ApiKey::ShareAcknowledge => {
+            needs(v, &[(Read, GROUP)], m!(shares::ShareAcknowledgeRequest, group_id = "g".to_owned()))
+        }
+        ApiKey::DescribeShareGroupOffsets => {
+            let request = m!(
+                shares::DescribeShareGroupOffsetsRequest,
+                groups = [m!(shares::AskedGroup, group_id = "g")]
+            );
+            let code = |rights: &[Right]| {
+                let found = GroupReply::DescribeConsumers(vec![Ok(Default::default())]);
+                Client::with_rights(rights).ask_group(&request, found).1.groups[0].error_code
+            };
+            assert_eq!([code(&[]), code(&[(Describe, GROUP)])], [30, 0]);
+            api
+        }
+        ApiKey::AlterShareGroupOffsets => {
+            needs(v, &[(Read, GROUP)], m!(shares::AlterShareGroupOffsetsRequest, group_id = "g"))
+        }
+        ApiKey::DeleteShareGroupOffsets => {
+            needs(v, &[(Delete, GROUP)], m!(shares::DeleteShareGroupOffsetsRequest, group_id = "g"))
+        }
         ApiKey::ConsumerGroupHeartbeat => {
             let request = m!(
                 consumer_heartbeat::ConsumerGroupHeartbeatRequest,

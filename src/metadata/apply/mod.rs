@@ -8,6 +8,7 @@ mod handover;
 mod isr;
 mod nodes;
 mod partitions;
+mod queues;
 mod quorum;
 mod quotas;
 mod reassign;
@@ -26,7 +27,7 @@ use super::command::{
 };
 use super::delta::Delta;
 use super::election::{Target, settle};
-use super::groups::GroupChange;
+use super::groups::{GroupChange, GroupUpdate};
 use super::image::{FeatureLevel, Image, PartitionState, Staged, Topic};
 use super::key_values::StoreOp;
 use super::security::acl::Acl;
@@ -83,7 +84,7 @@ pub enum Outcome {
     Staged(Result<(), Refusal>),
     /// One result per change of [`Command::ChangeGroups`].
     GroupsChanged(Vec<Result<(), Refusal>>),
-    /// Result of [`Command::Store`].
+    /// Result of [`Command::Store`] and [`Command::Queue`].
     Stored(Result<(), Refusal>),
     /// Result of [`Command::Security`], with the ACLs that it deleted.
     Secured(Result<Vec<Acl>, Refusal>),
@@ -146,7 +147,9 @@ impl Image {
                 topics
                     .iter()
                     .flat_map(|topic| topic.partitions.iter().map(|new| (topic.topic, new)))
-                    .map(|(topic, new)| self.reassign(topic, new, delta))
+                    .map(|(topic, new)| {
+                        self.reassign(topic, new, delta).map(|()| self.move_ledger(topic, new, delta))
+                    })
                     .collect(),
             ),
             Command::Stage(stage) => Outcome::Staged(self.stage(stage, delta)),
@@ -180,6 +183,7 @@ impl Image {
                 changes.iter().map(|change| self.change_group(*node, change, delta)).collect(),
             ),
             Command::Security(change) => Outcome::Secured(self.change_security(change, delta)),
+            Command::Queue(change) => Outcome::Stored(self.change_queue(change, delta)),
             Command::Store(op) => Outcome::Stored(self.use_store(op, delta)),
             Command::ReserveProducerIds { node, count } => {
                 Outcome::ProducerIds(self.reserve_producer_ids(*node, *count))
@@ -326,6 +330,7 @@ impl Image {
         for id in partition_ids(&topic, 0) {
             self.assured.remove(&id);
         }
+        self.delete_queues(id, delta);
         Ok(DeletedTopic { id, name: topic.name.to_string() })
     }
 
@@ -348,6 +353,7 @@ impl Image {
         topic.partitions.extend(replicas.iter().map(|replicas| self.first_state(replicas, settings)));
         delta.changed.extend(partition_ids(&topic, had));
         self.put_topic(topic);
+        self.align_ledger(more.topic, delta);
         Ok(())
     }
 
@@ -415,6 +421,7 @@ impl Image {
             drop(topic);
             self.put_topic_config(set.topic, config);
             self.on_settings_changed(set.topic, before, delta);
+            self.align_ledger(set.topic, delta);
         }
         Ok(())
     }
@@ -449,6 +456,9 @@ impl Image {
         if slot.is_none_or(|slot| (slot.coordinator, slot.epoch) != (Some(node), change.leader_epoch)) {
             let words = format!("node {node} does not coordinate group '{}' any more", change.group);
             return Err(Refusal::new(Why::Conflict, words));
+        }
+        if change.update == GroupUpdate::Remove {
+            self.remove_share_group(&change.group, delta);
         }
         delta.groups |= self.update_group(&change.group, change.update.clone());
         Ok(())

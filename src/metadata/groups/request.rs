@@ -59,6 +59,15 @@ pub enum GroupRequest {
         /// Ids of the groups to delete.
         groups: Vec<String>,
     },
+    /// ShareGroupHeartbeat. Of the consumer protocol's fields, it has the ids, the epoch, the rack and the topics. The
+    /// reply is [`GroupReply::ConsumerHeartbeat`].
+    ShareHeartbeat(Box<ConsumerHeartbeat>),
+    /// ShareGroupDescribe. The reply is [`GroupReply::DescribeConsumers`], with [`GroupError::InconsistentProtocol`] for
+    /// a group of another kind.
+    DescribeShares {
+        /// The names of the groups.
+        groups: Vec<String>,
+    },
 }
 
 impl GroupRequest {
@@ -69,14 +78,14 @@ impl GroupRequest {
             Self::Join(join) => GroupReply::Join(Err(JoinRefused { error, member: join.member.clone() })),
             Self::Sync(_) => GroupReply::Sync(Err(error)),
             Self::Heartbeat(_) => GroupReply::Heartbeat(Err(error)),
-            Self::ConsumerHeartbeat(_) => GroupReply::ConsumerHeartbeat(Err(error)),
+            Self::ConsumerHeartbeat(_) | Self::ShareHeartbeat(_) => GroupReply::ConsumerHeartbeat(Err(error)),
             Self::Leave { .. } => GroupReply::Leave(Err(error)),
             Self::CommitOffsets(_) => GroupReply::CommitOffsets(Err(error)),
             Self::FetchOffsets(_) | Self::FetchStableOffsets(_) => GroupReply::FetchOffsets(Err(error)),
             Self::DeleteOffsets { .. } => GroupReply::DeleteOffsets(Err(error)),
             Self::List(_) => GroupReply::List(Err(error)),
             Self::Describe { groups } => GroupReply::Describe(groups.iter().map(|_| Err(error)).collect()),
-            Self::DescribeConsumers { groups } => {
+            Self::DescribeConsumers { groups } | Self::DescribeShares { groups } => {
                 GroupReply::DescribeConsumers(groups.iter().map(|_| Err(error)).collect())
             }
             Self::Delete { groups } => GroupReply::Delete(groups.iter().map(|_| Err(error)).collect()),

@@ -15,10 +15,11 @@ use highwater_shards::batch::{Compression, Intake};
 use highwater_shards::mail::{Durability, LogConfig, PartitionConfig};
 
 use self::table::*;
-pub use self::table::{FOLLOWER_THROTTLED, LEADER_THROTTLED, SERVICE, SKIPPED};
+pub use self::table::{FOLLOWER_THROTTLED, LEADER_THROTTLED, SERVICE, SKIPPED, TAKES_DEAD_LETTERS};
 use super::broker_settings::{FOLLOWER_RATE, LEADER_RATE, in_file};
 use super::command::{ConfigChange, ConfigOp};
 use super::image::{FeatureLevel, Image, Topic};
+use super::queues::is_ledger;
 use super::slots::is_internal;
 
 /// Upper limit for any topic's `max.message.bytes`.
@@ -277,6 +278,7 @@ pub fn feature_level(name: &str) -> FeatureLevel {
     match name {
         TIMESTAMP_AHEAD_MS | TIMESTAMP_BEHIND_MS => FeatureLevel::TIMESTAMP_BOUNDS,
         COMMIT | SERVICE | SKIPPED => FeatureLevel::QUORUM,
+        TAKES_DEAD_LETTERS => FeatureLevel::QUEUES,
         CLEANUP_POLICY | COMPRESSION | TOMBSTONE_MS | DURABILITY | BATCH_BYTES | TIMESTAMP_TYPE
         | DIRTY_RATIO | COMPACTION_LAG_MS | ISR_MIN | "preallocate" | RETENTION_BYTES | RETENTION_MS
         | SEGMENT_BYTES | SEGMENT_MS | UNCLEAN => FeatureLevel::FIRST,
@@ -444,8 +446,8 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
     let mut log = log_config(value);
     // Retention would delete offsets and transactional ids that change rarely, whoever created their topic.
     log.delete &= image.internal_topics().all(|internal| internal.id != topic.id);
-    // A service trims its topics itself, behind its snapshots.
-    let is_service = topic.config.get(SERVICE).is_some_and(|word| word != "none");
+    // A service trims its topics itself, behind its snapshots, and so does a queue with its ledger.
+    let is_service = topic.config.get(SERVICE).is_some_and(|word| word != "none") || is_ledger(&topic.name);
     if is_service {
         log = LogConfig { delete: true, compact: false, retention_ms: None, retention_bytes: None, ..log };
     }

@@ -17,6 +17,8 @@ pub const SERVICE: &str = "highwater.service";
 pub const SKIPPED: &str = "highwater.service.skipped";
 /// The setting that lists the replicas which are throttled as leaders.
 pub const LEADER_THROTTLED: &str = "leader.replication.throttled.replicas";
+/// The setting that lets share groups write dead letters to a topic.
+pub const TAKES_DEAD_LETTERS: &str = "errors.deadletterqueue.group.enable";
 pub const COMPACTION_LAG_MS_MAX: &str = "max.compaction.lag.ms";
 pub const BATCH_BYTES: &str = "max.message.bytes";
 pub const TIMESTAMP_AHEAD_MS: &str = "message.timestamp.after.max.ms";
@@ -83,6 +85,14 @@ pub(super) const SETTINGS: &[Setting] = &[
         allowed: Allowed::Number { min: 0, max: i64::MAX },
         doc: "How long a compacted topic keeps a tombstone. A consumer that reads the whole topic within that time \
               sees every deletion.",
+    },
+    Setting {
+        name: TAKES_DEAD_LETTERS,
+        broker_name: None,
+        kind: ConfigKind::Boolean,
+        default: "false",
+        allowed: Allowed::OneOf(&["false", "true"]),
+        doc: "Whether share groups may write their dead letters to the topic.",
     },
     Setting {
         name: "file.delete.delay.ms",

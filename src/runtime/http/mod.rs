@@ -207,7 +207,11 @@ async fn answer(
             StatusCode::OK,
             "text/plain; version=0.0.4; charset=utf-8",
             page.local.disk().await.map(metrics::disk).unwrap_or_default()
-                + &metrics::scrape(&snapshot, commands).await,
+                + &metrics::scrape(&snapshot, commands).await
+                + &metrics::queues::render(
+                    &page.local.queues().await,
+                    highwater_shards::reactor::clock::wall_ms(),
+                ),
         ),
         "/healthz" => health(&snapshot),
         "/readyz" => readiness(&snapshot),

@@ -72,6 +72,7 @@ async fn route(page: &Page, uri: &Uri, headers: &HeaderMap, client: SocketAddr) 
             .await
         }
         "/api/handoffs" => page.handoffs().await,
+        "/api/queues" => page.queues(name).await,
         "/api/services" => page.services(name).await,
         "/api/moves" => page.moves(skip).await,
         "/api/topics" => page.topics().await,

@@ -7,6 +7,7 @@
 mod certificates;
 mod lag;
 mod peers;
+pub(super) mod queues;
 mod repair;
 mod replication;
 

@@ -462,7 +462,7 @@ fn the_manual_lists_every_metric() {
     shard.flush_latency = latencies(&[100]);
     shard.turn_times = latencies(&[100]);
     shard.handoff_pauses = latencies(&[100]);
-    let text = render_now(&snapshot);
+    let text = render_now(&snapshot) + &queues::render(&[Default::default()], 0);
     let mut rows = BTreeSet::new();
     for family in text.split("# HELP ").skip(1) {
         let mut lines = family.lines();

@@ -103,6 +103,7 @@ impl Local {
             Query::Placed => return Ok(seal(SCHEMA, &self.placed().await)),
             Query::Move(moves) => return Ok(seal(SCHEMA, &self.move_replicas(moves).await)),
             Query::Handoffs => return Ok(seal(SCHEMA, &self.handoffs().await)),
+            Query::Queues => return Ok(seal(SCHEMA, &self.queues().await)),
             Query::Services => return Ok(seal(SCHEMA, &self.services().await)),
             _ => {}
         }
@@ -122,7 +123,12 @@ impl Local {
                 let report = Report { started_ms: self.started_ms, shards: sample.repairs.clone() };
                 seal(SCHEMA, &Ok::<_, Silence>(report))
             }
-            Query::Repair(_) | Query::Placed | Query::Move(_) | Query::Handoffs | Query::Services => {
+            Query::Repair(_)
+            | Query::Placed
+            | Query::Move(_)
+            | Query::Handoffs
+            | Query::Services
+            | Query::Queues => {
                 unreachable!("it was answered above")
             }
             Query::Cores => seal(SCHEMA, &sample.cores),

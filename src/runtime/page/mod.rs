@@ -18,6 +18,7 @@ mod messages;
 mod overview;
 mod problems;
 mod query;
+mod queues;
 mod repair;
 mod sampler;
 mod services;

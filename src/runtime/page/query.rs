@@ -43,6 +43,8 @@ pub enum Query {
     Handoffs,
     /// Requests the status of each replica of a service, by partition.
     Services,
+    /// Requests the status of each queue that the node serves.
+    Queues,
 }
 
 /// The shards of a node's replicas.

@@ -17,6 +17,10 @@ fn users(api: ApiKey) -> &'static str {
         DescribeGroups | ListGroups | DeleteGroups | OffsetDelete | ConsumerGroupDescribe => {
             "kafka-consumer-groups"
         }
+        ShareGroupHeartbeat | ShareFetch | ShareAcknowledge => "share consumers",
+        ShareGroupDescribe | DescribeShareGroupOffsets | AlterShareGroupOffsets | DeleteShareGroupOffsets => {
+            "kafka-share-groups"
+        }
         AddPartitionsToTxn | AddOffsetsToTxn | EndTxn | TxnOffsetCommit => "transactional producers",
         WriteTxnMarkers | DescribeProducers | DescribeTransactions | ListTransactions => "kafka-transactions",
         SaslHandshake | SaslAuthenticate => "clients that log in",

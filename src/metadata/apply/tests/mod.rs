@@ -4,6 +4,7 @@ mod elections;
 mod handovers;
 mod isr;
 mod nodes;
+mod queues;
 mod quorum;
 mod random;
 mod reassignments;

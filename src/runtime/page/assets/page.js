@@ -464,6 +464,41 @@ const nanos = scaled(1000, [' ns', ' µs', ' ms', ' s']);
 const serviceProblems = all => all.flatMap(service => service.problems).slice(0, 5)
   .map(words => h('section.card.problem.warning', h('', h('p', words))));
 
+const queueColumns = of => [
+  numeric('Waiting', row => of(row).waiting),
+  numeric('In flight', row => of(row).in_flight),
+  minor('Delayed', row => of(row).delayed),
+  numeric('Retried', row => of(row).retried),
+  numeric('Oldest', row => of(row).oldest_age_ms, age),
+];
+
+function queues(data) {
+  return [
+    heading('Queues', 'Share groups, whose workers take single records. Retried records were delivered before, and are not finished.'),
+    table(data.queues, [
+      column('Group', ({ name }) => link(name, { view: 'queue', name }), '.long', queue => queue.name),
+      column('State', ({ whole }) => (whole.problems.length ? badge('warning', plural(whole.problems.length, 'problem')) : badge('good', 'served'))),
+      ...queueColumns(queue => queue.whole),
+    ], { none: 'There are no queues. A share consumer makes one when it subscribes.' }),
+  ];
+}
+
+function queue(data) {
+  const found = data.queues.find(({ name }) => name === route.name);
+  if (!found) return empty('There is no such queue.');
+  return [
+    heading(found.name, 'All records before Start are finished. Most tried names the record that keeps coming back.'),
+    serviceProblems([found.whole]),
+    table(found.partitions, [
+      column('Partition', row => `${row.topic}:${row.partition}`, '.long', row => row.partition),
+      minor('Start', row => row.start_offset),
+      ...queueColumns(row => row),
+      column('Most tried', ({ most_tried: most }) => (most ? `offset ${most.offset}, ${plural(most.deliveries, 'time')}` : '–')),
+    ], { none: 'The group consumes no topic yet.' }),
+    commands([byKafka('Put its dead letters back', 'group redrive', found.name)]),
+  ];
+}
+
 function services(data) {
   return [
     heading('Services', 'State machines of the program that embeds the engine. Each figure is that of the worst replica.'),
@@ -698,6 +733,8 @@ const VIEWS = {
   streams: { title: 'Streams', draw: streams, load: () => api('overview') },
   services: { title: 'Services', draw: services, load: () => api('services') },
   service: { parent: 'services', draw: service, load: () => api('services', { name: route.name }) },
+  queues: { title: 'Queues', draw: queues, load: () => api('queues') },
+  queue: { parent: 'queues', draw: queue, load: () => api('queues', { name: route.name }) },
 };
 const TABS = Object.keys(VIEWS).filter(name => VIEWS[name].title);
 const [nav, status, main, footer] = ['nav', '#status', 'main', 'footer'].map(selector => document.querySelector(selector));
@@ -740,7 +777,7 @@ function update(change) {
   patch(footer, [
     h('span', cluster && `Cluster ${cluster.cluster_id}, seen from node ${cluster.node}. Run the commands on its host.`),
     h('.row',
-      h('span.minor', h('kbd', '1'), ' to ', h('kbd', TABS.length), ' views'), h('span.minor', h('kbd', '/'), ' filter'),
+      h('span.minor', h('kbd', '1'), ' to ', h('kbd', TABS.length % 10), ' views'), h('span.minor', h('kbd', '/'), ' filter'),
       h('button', { onclick: togglePause }, h('kbd.minor', 'p'), isPaused ? ' resume updates' : ' pause updates')),
   ]);
 }
@@ -794,7 +831,8 @@ addEventListener('hashchange', () => onRoute());
 addEventListener('keydown', event => {
   if (event.key === 'Escape') main.focus({ preventScroll: true });
   if (event.target.matches('input') || event.ctrlKey || event.metaKey || event.altKey) return;
-  if (TABS[event.key - 1]) location.hash = TABS[event.key - 1];
+  const tab = TABS['1234567890'.indexOf(event.key)];
+  if (tab) location.hash = tab;
   else if (event.key === '/') main.querySelector('input')?.focus();
   else if (event.key === 'p') togglePause();
   else return;

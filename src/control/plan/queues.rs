@@ -1,0 +1,29 @@
+//! Plans changes to share groups and to the settings of groups. This module runs on the control core and does no I/O.
+
+use highwater_metadata::queues::{Edit, QueueChange};
+
+use super::*;
+
+pub(super) fn changes(plan: &mut Plan, changes: &[QueueChange], image: &Image) {
+    for (slot, change) in changes.iter().enumerate() {
+        if let Err(refusal) = push(plan, slot, change.clone(), image) {
+            plan.refuse(slot, refusal);
+        }
+    }
+    plan.raise_level(changes.iter().map(|_| FeatureLevel::QUEUES), image);
+}
+
+pub(super) fn push(plan: &mut Plan, slot: usize, change: QueueChange, image: &Image) -> Result<(), Refusal> {
+    check_level(FeatureLevel::QUEUES, "share groups and the settings of groups", image)?;
+    if change.weight() > STEP_BYTES_MAX {
+        return Err(Refusal::new(Why::LimitReached, "the change of the group is too large: split it"));
+    }
+    let partitions = match change.edit {
+        Edit::Open(Some(id)) | Edit::Seek(id, _) | Edit::Forget(id) => {
+            image.topic_by_id(id).map(|t| t.partitions.len())
+        }
+        Edit::Open(None) | Edit::Configure(_) => None,
+    };
+    plan.push(Command::Queue(change), vec![slot], partitions.unwrap_or(0));
+    Ok(())
+}

@@ -1,0 +1,408 @@
+//! ShareFetch, and ShareAcknowledge as one that wants no records.
+//!
+//! All acknowledgements go out at once. Partitions are asked for records one after the other, because a record that is
+//! locked cannot be left out of the response. The response waits until the acknowledgements are stored.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::time::Duration;
+
+use highwater_metadata::image::Image;
+use highwater_queues::wire::{Kind, Reply, Verb, Verdict, Want};
+use highwater_shards::front::Cx;
+use highwater_shards::ids::{PartitionId, PartitionIndex, TopicId};
+use highwater_shards::mail::Answer;
+use highwater_shards::time::Instant;
+
+use super::sessions::{CLOSE, ShareSessions, State};
+use crate::api::{ApiKey, begin_response};
+use crate::errors::ErrorCode;
+use crate::messages::shares::*;
+use crate::request::{Header, Kafka, Parts, Step};
+use crate::route::{Brokers, route};
+use crate::security::{Operation, Resource};
+use crate::wire::{DecodeError, Reader, Wire};
+
+/// A partition whose leader does not serve it yet is asked again after this time.
+const REST: Duration = Duration::from_millis(10);
+/// The position of the one request for records in tokens. Acknowledgements follow it.
+const TAKE: usize = 0;
+
+#[derive(Debug, Default)]
+pub(crate) struct ShareFetch {
+    session: u64,
+    closes: bool,
+    /// What the response still has room for.
+    want: Want,
+    deadline: Instant,
+    told: BTreeMap<PartitionId, FetchedPartition>,
+    settled: Vec<PartitionId>,
+    settling: usize,
+    taking: Option<PartitionId>,
+    /// Once there are records or errors, so many more partitions are looked at, and then the response is sent.
+    turns_left: Option<usize>,
+    has_timer: bool,
+}
+
+fn partition_id(topic: TopicId, index: i32) -> PartitionId {
+    PartitionId { topic, index: PartitionIndex(index.cast_unsigned()) }
+}
+
+fn verdicts(batches: &[AcknowledgementBatch], may_renew: bool) -> Option<Vec<Verdict>> {
+    const KINDS: [Kind; 5] = [Kind::Gap, Kind::Accept, Kind::Release, Kind::Reject, Kind::Renew];
+    let (mut all, mut from) = (Vec::new(), 0);
+    for batch in batches {
+        let (first, last) = (u64::try_from(batch.first_offset).ok()?, u64::try_from(batch.last_offset).ok()?);
+        let (types, count) = (&batch.acknowledge_types, last.checked_sub(first)? + 1);
+        (first >= from && (types.len() == 1 || types.len() as u64 == count)).then_some(())?;
+        for (offset, kind) in (first..).zip(types) {
+            let kind = *KINDS.get(usize::from(*kind)).filter(|kind| may_renew || **kind != Kind::Renew)?;
+            Verdict { first: offset, last: if types.len() == 1 { last } else { offset }, kind }
+                .push(&mut all);
+        }
+        from = last + 1;
+    }
+    Some(all)
+}
+
+/// Checks that the sender may take and settle records of a partition, and that this node leads it.
+fn check(kafka: &Kafka, image: &Image, header: &Header, id: PartitionId) -> Result<(), ErrorCode> {
+    let topic = image.topic_by_id(id.topic).ok_or(ErrorCode::UnknownTopicId)?;
+    kafka.authorize(image, header, Operation::Read, Resource::Topic(&topic.name))?;
+    route(image, kafka.config.node, topic, id.index.0.cast_signed()).map(drop)
+}
+
+impl ShareFetch {
+    /// `limits` are the bytes that the client's quota allows, and the end of its login.
+    pub fn start(
+        kafka: &mut Kafka,
+        cx: &mut Cx<'_, Kafka>,
+        header: &Header,
+        r: &mut Reader<'_>,
+        sessions: &mut ShareSessions,
+        limits: (usize, Instant),
+    ) -> Result<Step<Self>, DecodeError> {
+        let request = if header.api == ApiKey::ShareFetch {
+            header.body(r)?
+        } else {
+            let ShareAcknowledgeRequest { group_id, member_id, share_session_epoch, is_renew_ack, topics } =
+                header.body(r)?;
+            ShareFetchRequest {
+                group_id,
+                member_id,
+                share_session_epoch,
+                is_renew_ack,
+                topics,
+                ..Default::default()
+            }
+        };
+        let mut fetch = Self::default();
+        if let Err(code) = fetch.enter(kafka, cx, header, sessions, &request) {
+            let response =
+                ShareFetchResponse { error_code: kafka.error_code(header, code), ..Default::default() };
+            return Ok(Step::Answer(encode(header, response)));
+        }
+        fetch.settle(kafka, cx, header, sessions, &request);
+        if !(fetch.closes || request.is_renew_ack || header.throttle_ms > 0) {
+            let (records, bytes) =
+                (request.max_records.max(0).cast_unsigned(), request.max_bytes.max(0).cast_unsigned());
+            let bytes = bytes.min(kafka.config.fetch_bytes_max).min(limits.0.try_into().unwrap_or(u32::MAX));
+            fetch.want = Want { records, bytes, has_company: false };
+            fetch.deadline =
+                limits.1.min(header.arrived + Duration::from_millis(request.max_wait_ms.max(0) as u64));
+        }
+        Ok(fetch.proceed(kafka, cx, header, sessions, true).map_or(Step::Wait(fetch), Step::Answer))
+    }
+
+    fn enter(
+        &mut self,
+        kafka: &mut Kafka,
+        cx: &mut Cx<'_, Kafka>,
+        header: &Header,
+        sessions: &mut ShareSessions,
+        request: &ShareFetchRequest,
+    ) -> Result<(), ErrorCode> {
+        let (epoch, is_fetch) = (request.share_session_epoch, header.api == ApiKey::ShareFetch);
+        let [group, member] =
+            [&request.group_id, &request.member_id].map(|name| name.as_deref().unwrap_or_default());
+        kafka.authorize(cx.view, header, Operation::Read, Resource::Group(group))?;
+        let named = request
+            .topics
+            .iter()
+            .flat_map(|topic| topic.partitions.iter().map(move |of| (topic.topic_id, of)));
+        let has_verdicts = named.clone().any(|(_, of)| !of.acknowledgement_batches.is_empty());
+        let renews_and_fetches = is_fetch
+            && request.is_renew_ack
+            && [request.max_records, request.max_wait_ms, request.max_bytes, request.min_bytes] != [0; 4];
+        if group.is_empty()
+            || member.is_empty()
+            || renews_and_fetches
+            || (epoch == 0 && is_fetch && has_verdicts)
+        {
+            return Err(ErrorCode::InvalidRequest);
+        }
+        if epoch == 0 && !is_fetch {
+            return Err(ErrorCode::InvalidShareSessionEpoch);
+        }
+        (self.session, self.closes) = (sessions.enter(kafka, cx, (group, member), epoch)?, epoch == CLOSE);
+        for (topic, of) in named {
+            let id = partition_id(topic, of.partition_index);
+            self.tell(id);
+            if is_fetch && let Err(code) = sessions.add(kafka, self.session, id) {
+                sessions.close(kafka, cx, self.session);
+                return Err(code);
+            }
+        }
+        for topic in request.forgotten_topics_data.iter().filter(|_| !self.closes) {
+            topic
+                .partitions
+                .iter()
+                .for_each(|index| sessions.forget(kafka, self.session, partition_id(topic.topic_id, *index)));
+        }
+        Ok(())
+    }
+
+    fn tell(&mut self, id: PartitionId) -> &mut FetchedPartition {
+        let partition_index = id.index.0.cast_signed();
+        self.told.entry(id).or_insert_with(|| FetchedPartition { partition_index, ..Default::default() })
+    }
+
+    fn settle(
+        &mut self,
+        kafka: &mut Kafka,
+        cx: &mut Cx<'_, Kafka>,
+        header: &Header,
+        sessions: &ShareSessions,
+        request: &ShareFetchRequest,
+    ) {
+        for topic in &request.topics {
+            for of in topic.partitions.iter().filter(|of| !of.acknowledgement_batches.is_empty()) {
+                let id = partition_id(topic.topic_id, of.partition_index);
+                let all = verdicts(&of.acknowledgement_batches, request.is_renew_ack)
+                    .ok_or(ErrorCode::InvalidRequest);
+                match all.and_then(|all| check(kafka, cx.view, header, id).map(|()| all)) {
+                    Ok(all) => {
+                        self.settled.push(id);
+                        self.settling += 1;
+                        sessions.all[&self.session].call(
+                            cx,
+                            id,
+                            header.token(self.settled.len()),
+                            Verb::Settle(all),
+                        );
+                    }
+                    Err(code) => self.tell(id).acknowledge_error_code = kafka.error_code(header, code),
+                }
+            }
+        }
+    }
+
+    pub(super) fn wants_records_of(&self, session: u64) -> bool {
+        self.session == session && self.want.records > 0
+    }
+
+    pub fn on_answer(
+        &mut self,
+        kafka: &mut Kafka,
+        cx: &mut Cx<'_, Kafka>,
+        header: &Header,
+        sessions: &mut ShareSessions,
+        part: usize,
+        answer: Answer,
+    ) -> Option<Parts> {
+        let (reply, records) = super::replied(&answer);
+        if part != TAKE {
+            let (code, words) = match reply {
+                Reply::Done => (ErrorCode::None, None),
+                Reply::NotHeld => {
+                    (ErrorCode::InvalidRecordState, Some("the lock has expired, or the leader has changed"))
+                }
+                Reply::NoRenewal => {
+                    (ErrorCode::InvalidRecordState, Some("the group does not allow renewing locks"))
+                }
+                _ => (
+                    ErrorCode::RequestTimedOut,
+                    Some("the acknowledgement may not be stored, so the record may come again"),
+                ),
+            };
+            let told = self.tell(self.settled[part - 1]);
+            if code != ErrorCode::None {
+                (told.acknowledge_error_code, told.acknowledge_error_message) =
+                    (kafka.error_code(header, code), words.map(str::to_owned));
+            }
+            self.settling -= 1;
+            return self.proceed(kafka, cx, header, sessions, false);
+        }
+        let (id, session) = (self.taking.take()?, sessions.all.get_mut(&self.session)?);
+        match reply {
+            Reply::Taken { acquired, .. } if acquired.is_empty() => sessions.watch(cx, self.session, id),
+            Reply::Taken { acquired, is_alone } => {
+                let count: u64 = acquired.iter().map(|run| run.last - run.first + 1).sum();
+                let bytes = self.want.bytes.saturating_sub(records.len() as u32);
+                let left =
+                    if is_alone || bytes == 0 { 0 } else { self.want.records.saturating_sub(count as u32) };
+                self.want = Want { records: left, bytes, has_company: true };
+                self.turns_left.get_or_insert(session.partitions.len() - 1);
+                let told = self.tell(id);
+                told.records = records;
+                told.acquired_records.extend(acquired.into_iter().map(|run| AcquiredRecords {
+                    first_offset: run.first.cast_signed(),
+                    last_offset: run.last.cast_signed(),
+                    delivery_count: run.count.cast_signed(),
+                }));
+            }
+            _ => _ = session.partitions.insert(id, State::Resting),
+        }
+        self.proceed(kafka, cx, header, sessions, false)
+    }
+
+    /// Ends the wait for records.
+    pub fn hurry(
+        &mut self,
+        kafka: &mut Kafka,
+        cx: &mut Cx<'_, Kafka>,
+        header: &Header,
+        sessions: &mut ShareSessions,
+    ) -> Option<Parts> {
+        self.deadline = Instant::ZERO;
+        self.proceed(kafka, cx, header, sessions, false)
+    }
+
+    /// Asks the next partition, or returns the response. `is_rested` says that a pause has passed.
+    pub fn proceed(
+        &mut self,
+        kafka: &mut Kafka,
+        cx: &mut Cx<'_, Kafka>,
+        header: &Header,
+        sessions: &mut ShareSessions,
+        is_rested: bool,
+    ) -> Option<Parts> {
+        if self.taking.is_some() {
+            return None;
+        }
+        let session = sessions.all.get_mut(&self.session).expect("a session outlasts its requests");
+        if is_rested {
+            session
+                .partitions
+                .values_mut()
+                .filter(|state| **state == State::Resting)
+                .for_each(|state| *state = State::Due);
+        }
+        let count = session.partitions.len();
+        for _ in 0..count {
+            if self.want.records == 0 || self.turns_left == Some(0) {
+                break;
+            }
+            let behind = session
+                .partitions
+                .range((session.turn.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+            let Some((&id, &state)) = behind.chain(&session.partitions).next() else { break };
+            (session.turn, self.turns_left) = (Some(id), self.turns_left.map(|left| left - 1));
+            if !matches!(state, State::Due | State::Woken) {
+                continue;
+            }
+            if let Err(code) = check(kafka, cx.view, header, id) {
+                self.tell(id).error_code = kafka.error_code(header, code);
+                self.turns_left.get_or_insert(count - 1);
+                continue;
+            }
+            session.partitions.insert(id, State::Due);
+            session.call(cx, id, header.token(TAKE), Verb::Take(self.want));
+            self.taking = Some(id);
+            return None;
+        }
+        if self.want.records > 0 && self.turns_left.is_none() && cx.now < self.deadline {
+            let rests = session.partitions.values().any(|state| *state == State::Resting);
+            cx.set_timer(
+                header.whole(),
+                if rests { self.deadline.min(cx.now + REST) } else { self.deadline },
+            );
+            self.has_timer = true;
+            return None;
+        }
+        // A whole round ends where it began, so the next request would begin with the same partition.
+        if std::mem::take(&mut self.want).has_company && self.turns_left == Some(0) {
+            session.turn = self.told.iter().find(|(_, told)| !told.records.is_empty()).map(|(id, _)| *id);
+        }
+        session.pass(cx);
+        if std::mem::take(&mut self.has_timer) {
+            cx.cancel_timer(header.whole());
+        }
+        if self.settling > 0 {
+            return None;
+        }
+        let response = self.response(kafka, cx.view, header, session.lock_ms(cx.view));
+        if self.closes {
+            sessions.close(kafka, cx, self.session);
+        }
+        Some(encode(header, response))
+    }
+
+    fn response(
+        &mut self,
+        kafka: &Kafka,
+        image: &Image,
+        header: &Header,
+        lock_ms: i32,
+    ) -> ShareFetchResponse {
+        let mut response = ShareFetchResponse { acquisition_lock_timeout_ms: lock_ms, ..Default::default() };
+        let brokers = Brokers { image, this: kafka.config.node };
+        for (id, mut told) in std::mem::take(&mut self.told) {
+            if [told.error_code, told.acknowledge_error_code].contains(&ErrorCode::NotLeaderOrFollower.wire())
+            {
+                let found = image.partition(id).and_then(|state| {
+                    let node = image.nodes.get(&brokers.leader(state)?)?;
+                    let broker = brokers.replica(node.id, id);
+                    let (_, at) = Brokers::of(node, kafka.config.listener(header.conn))
+                        .find(|(of, _)| *of == broker)?;
+                    let at = NodeEndpoint {
+                        node_id: broker,
+                        host: at.host,
+                        port: at.port.into(),
+                        rack: node.rack.clone(),
+                    };
+                    Some((state.leader_epoch.wire(), at))
+                });
+                let (leader_id, leader_epoch) =
+                    found.as_ref().map_or((-1, -1), |(epoch, at)| (at.node_id, *epoch));
+                told.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
+                let new = found.map(|(_, at)| at).filter(|at| !response.node_endpoints.contains(at));
+                response.node_endpoints.extend(new);
+            }
+            match response.responses.last_mut() {
+                Some(topic) if topic.topic_id == id.topic => topic.partitions.push(told),
+                _ => response.responses.push(FetchedTopic { topic_id: id.topic, partitions: vec![told] }),
+            }
+        }
+        response
+    }
+}
+
+fn encode(header: &Header, mut response: ShareFetchResponse) -> Parts {
+    if header.api == ApiKey::ShareFetch {
+        response.throttle_time_ms = header.throttle_ms;
+        let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
+        let bytes: usize =
+            partitions.map(|told| 64 + told.records.len() + 20 * told.acquired_records.len()).sum();
+        let mut w = begin_response(header.api, header.v, header.correlation, 64 + bytes);
+        response.encode(&mut w, header.v);
+        return vec![w.finish_frame(0)];
+    }
+    let partition = |told: FetchedPartition| AcknowledgedPartition {
+        partition_index: told.partition_index,
+        error_code: told.acknowledge_error_code,
+        error_message: told.acknowledge_error_message,
+        current_leader: told.current_leader,
+    };
+    let topic = |FetchedTopic { topic_id, partitions }| AcknowledgedTopic {
+        topic_id,
+        partitions: partitions.into_iter().map(partition).collect(),
+    };
+    header.answer(&ShareAcknowledgeResponse {
+        error_code: response.error_code,
+        acquisition_lock_timeout_ms: response.acquisition_lock_timeout_ms,
+        responses: response.responses.into_iter().map(topic).collect(),
+        node_endpoints: response.node_endpoints,
+        ..ShareAcknowledgeResponse::default()
+    })
+}

@@ -1,0 +1,116 @@
+//! Share groups (KIP-932). Members are the coordinator's, on a control core. Records are the business of each
+//! partition's leader, which `fetch` calls without the control core.
+//!
+//! This module is pure and runs on the shard core that has the client's connection.
+
+mod fetch;
+mod members;
+mod offsets;
+mod sessions;
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use highwater_metadata::image::{Image, Topic};
+use highwater_metadata::request::Reply;
+use highwater_queues::wire::{self, Call, Verb};
+use highwater_shards::front::Cx;
+use highwater_shards::ids::{ConnId, PartitionId, PartitionIndex, ShardId};
+use highwater_shards::mail::{Answer, Op};
+
+pub(super) use self::fetch::ShareFetch;
+pub(super) use self::sessions::ShareSessions;
+use super::api::ApiKey;
+use super::errors::ErrorCode;
+use super::request::{Header, Kafka, Parts, Step};
+use super::security::{Operation, Resource};
+use super::wire::{DecodeError, Reader};
+
+/// A request that waits for the coordinator, the metadata log or leaders.
+#[derive(Debug)]
+pub(super) enum Waiting {
+    Members(members::Waiting),
+    Describing(offsets::Describing),
+    Changing(offsets::Changing),
+}
+
+pub(super) fn start(
+    kafka: &mut Kafka,
+    cx: &mut Cx<'_, Kafka>,
+    header: &Header,
+    r: &mut Reader<'_>,
+    client: (SocketAddr, Option<&str>),
+) -> Result<Step<Waiting>, DecodeError> {
+    Ok(match header.api {
+        ApiKey::ShareGroupHeartbeat => {
+            members::heartbeat(kafka, cx, header, header.body(r)?, client).map(Waiting::Members)
+        }
+        ApiKey::ShareGroupDescribe => members::describe(kafka, cx, header, r)?.map(Waiting::Members),
+        ApiKey::DescribeShareGroupOffsets => {
+            offsets::Describing::start(cx, header, r)?.map(Waiting::Describing)
+        }
+        _ => offsets::Changing::start(kafka, cx, header, r)?.map(Waiting::Changing),
+    })
+}
+
+impl Waiting {
+    pub fn on_reply(
+        self,
+        kafka: &mut Kafka,
+        cx: &mut Cx<'_, Kafka>,
+        header: &Header,
+        reply: Reply,
+    ) -> Step<Self> {
+        match self {
+            Self::Members(waiting) => waiting.on_reply(kafka, cx, header, reply).map(Self::Members),
+            Self::Describing(waiting) => waiting.on_reply(kafka, cx, header, reply).map(Self::Describing),
+            Self::Changing(waiting) => waiting.on_reply(kafka, cx, header, reply).map(Self::Changing),
+        }
+    }
+
+    pub fn on_answer(
+        &mut self,
+        kafka: &mut Kafka,
+        cx: &mut Cx<'_, Kafka>,
+        header: &Header,
+        part: usize,
+        answer: Answer,
+    ) -> Option<Parts> {
+        let Self::Describing(waiting) = self else { return None };
+        waiting.on_answer(kafka, cx, header, part, answer)
+    }
+
+    pub fn on_timeout(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header) {
+        if let Self::Describing(waiting) = self {
+            waiting.ask(cx, header);
+        }
+    }
+}
+
+/// Returns a desk's reply, with its records. A call that has not reached one can be repeated.
+fn replied(answer: &Answer) -> (wire::Reply, Bytes) {
+    match answer {
+        Answer::Called(Ok(bytes)) => wire::Reply::decode(bytes),
+        _ => (wire::Reply::Again, Bytes::new()),
+    }
+}
+
+/// Returns where a call goes that has come in a Produce request, if the sender may make it.
+pub(super) fn admit(
+    kafka: &Kafka,
+    image: &Image,
+    header: &Header,
+    (topic, index): (&Topic, i32),
+    bytes: Bytes,
+) -> Result<((ShardId, PartitionId), Op), ErrorCode> {
+    kafka.authorize(image, header, Operation::Read, Resource::Topic(&topic.name))?;
+    let call = Call::decode(&bytes).filter(|_| header.v.flexible).ok_or(ErrorCode::InvalidRecord)?;
+    kafka.authorize(image, header, Operation::Read, Resource::Group(call.group))?;
+    if header.conn.listener() != ConnId::NODES && !matches!(call.verb, Verb::Revive(_)) {
+        return Err(ErrorCode::InvalidRecord);
+    }
+    let index = PartitionIndex(index.cast_unsigned());
+    topic.partition(index).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    let partition = topic.partition_id(index);
+    Ok(((image.local_shard(partition).unwrap_or(header.shard), partition), Op::Call(bytes)))
+}

@@ -1,0 +1,100 @@
+//! Share sessions, against desks whose replies the tests choose.
+
+use highwater_queues::wire::{self, Acquired, Kind, Verb, Verdict, Want};
+
+use super::*;
+use crate::messages::shares::{AcknowledgementBatch, ShareFetchRequest, SharePartition, ShareTopic};
+
+/// Returns a fetch of 10 records, which says `types` of the offsets from 0 on in each partition.
+pub fn fetch(epoch: i32, partitions: &[i32], types: &'static [u8]) -> ShareFetchRequest {
+    let batch = AcknowledgementBatch { first_offset: 0, last_offset: 2, acknowledge_types: types.into() };
+    let acknowledgement_batches = Vec::from_iter((!types.is_empty()).then_some(batch));
+    let one = |&partition_index| SharePartition {
+        partition_index,
+        acknowledgement_batches: acknowledgement_batches.clone(),
+    };
+    ShareFetchRequest {
+        group_id: Some("g".into()),
+        member_id: Some("m".into()),
+        share_session_epoch: epoch,
+        max_wait_ms: 500,
+        max_records: 10,
+        topics: vec![ShareTopic {
+            topic_id: partition(0).topic,
+            partitions: partitions.iter().map(one).collect(),
+        }],
+        ..Default::default()
+    }
+}
+
+impl Client {
+    fn calls(&mut self) -> Vec<(Token, u32, Verb)> {
+        let call = |sent: Submitted| {
+            let Op::Call(bytes) = sent.op else { panic!("{:?}", sent.op) };
+            (sent.token, sent.partition.index.0, wire::Call::decode(&bytes).unwrap().verb)
+        };
+        self.take_ops().into_iter().map(call).collect()
+    }
+
+    fn desk(&mut self, token: Token, reply: wire::Reply) {
+        self.answer(token, Answer::Called(Ok(reply.encode())));
+    }
+}
+
+fn taken(count: u64) -> wire::Reply {
+    let acquired = count.checked_sub(1).map(|last| Acquired { first: 0, last, count: 1 });
+    wire::Reply::Taken { acquired: acquired.into_iter().collect(), is_alone: false }
+}
+
+#[test]
+fn partitions_share_the_limit_and_a_response_waits_for_its_acknowledgements() {
+    let mut client = Client::new();
+    client.request(2, 1, &fetch(0, &[0, 1], &[]));
+    let [(token, 0, Verb::Take(Want { records: 10, has_company: false, .. }))] = client.calls()[..] else {
+        panic!()
+    };
+    client.desk(token, taken(3));
+    let [(token, 1, Verb::Take(Want { records: 7, has_company: true, .. }))] = client.calls()[..] else {
+        panic!()
+    };
+    client.desk(token, taken(0));
+    let [(watch, 1, Verb::Watch(_))] = client.calls()[..] else { panic!() };
+    assert_eq!(
+        client.response::<ShareFetchRequest>(2).1.responses[0].partitions[0].acquired_records[0].last_offset,
+        2
+    );
+
+    // A session without a request passes a wake-up on.
+    client.desk(watch, wire::Reply::Done);
+    assert!(matches!(client.calls()[..], [(_, 1, Verb::Take(Want { records: 0, .. }))]));
+
+    client.request(2, 2, &fetch(1, &[0], &[1, 1, 3]));
+    let calls = client.calls();
+    let verdicts =
+        [(0, 1, Kind::Accept), (2, 2, Kind::Reject)].map(|(first, last, kind)| Verdict { first, last, kind });
+    assert_eq!(calls[0].2, Verb::Settle(verdicts.into()));
+    client.desk(calls[1].0, taken(10));
+    assert!(client.frames().is_empty());
+    client.desk(calls[0].0, wire::Reply::NotHeld);
+    assert_eq!(
+        client.response::<ShareFetchRequest>(2).1.responses[0].partitions[0].acknowledge_error_code,
+        121
+    );
+
+    client.hang_up();
+    assert!(matches!(client.calls()[..], [(_, 0, Verb::Leave), (_, 1, Verb::Leave)]));
+}
+
+#[test]
+fn a_waiting_fetch_makes_way_for_the_next_request_and_epochs_are_checked() {
+    let mut client = Client::new();
+    assert_eq!(client.ask(&fetch(1, &[], &[])).error_code, 122);
+    assert_eq!(client.ask(&fetch(0, &[0], &[1])).error_code, 42);
+    client.request(2, 1, &fetch(0, &[0], &[]));
+    let token = client.calls()[0].0;
+    client.desk(token, taken(0));
+    assert!(client.frames().is_empty());
+    client.request(2, 2, &fetch(5, &[], &[]));
+    let codes = client.frames().into_iter().map(|frame| decoded::<ShareFetchRequest>(2, &frame).1.error_code);
+    assert!(codes.eq([0, 123]));
+}

@@ -1,0 +1,109 @@
+//! What the cluster agrees on about queues: which share groups consume which topics, and from where.
+//!
+//! The state of single records is not here. A partition's leader keeps it in the partition of the same index of the
+//! topic's *ledger*, an internal topic that is created, grown, moved and deleted with the topic.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use highwater_shards::ids::{Revision, TopicId};
+use serde::{Deserialize, Serialize};
+
+use crate::command::ConfigChange;
+use crate::image::{Image, Topic};
+
+const LEDGER_PREFIX: &str = "__highwater_queues_";
+/// The longest name of a share group, or of a group with settings, in bytes.
+pub const NAME_BYTES_MAX: usize = 1024;
+/// The most topics that one share group consumes.
+pub const TOPICS_MAX: usize = 1000;
+
+pub(crate) fn ledger_name(topic: TopicId) -> String {
+    format!("{LEDGER_PREFIX}{:032x}", topic.0)
+}
+
+impl Image {
+    /// Returns the ledger of a topic. It exists while a share group consumes the topic.
+    #[doc(hidden)]
+    pub fn ledger_of(&self, topic: TopicId) -> Option<&Arc<Topic>> {
+        self.topic(&ledger_name(topic))
+    }
+}
+
+/// Whether this is the name of a ledger.
+#[inline]
+pub fn is_ledger(topic: &str) -> bool {
+    topic.starts_with(LEDGER_PREFIX)
+}
+
+/// The topics in which a share group has state.
+pub type ShareGroup = BTreeMap<TopicId, Subscription>;
+
+/// A share group's use of one topic.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Subscription {
+    pub(crate) since: Revision,
+    /// The topic's partitions at that time.
+    pub(crate) partitions: u32,
+    /// The partitions whose offsets an operator has set.
+    pub(crate) set: BTreeMap<u32, (Revision, u64)>,
+}
+
+/// Where a group begins in a partition. State of another origin is void.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Origin {
+    /// The revision that has decided it.
+    pub revision: Revision,
+    /// `None` leaves it to `share.auto.offset.reset`.
+    pub offset: Option<u64>,
+}
+
+impl Subscription {
+    /// Returns the origin of a partition. One that was added later is consumed whole.
+    pub fn origin(&self, index: u32) -> Origin {
+        match self.set.get(&index) {
+            Some(&(revision, offset)) => Origin { revision, offset: Some(offset) },
+            None => Origin { revision: self.since, offset: (index >= self.partitions).then_some(0) },
+        }
+    }
+
+    /// Estimates its memory in the metadata of a node.
+    pub fn bytes(&self) -> usize {
+        256 + 48 * self.set.len()
+    }
+}
+
+/// A change of one group.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct QueueChange {
+    /// The group's name.
+    pub group: String,
+    /// What happens to it.
+    pub edit: Edit,
+}
+
+/// The kinds of [`QueueChange`]. They are stored, so new ones go to the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Edit {
+    /// Makes it a share group, which consumes this topic if there is one.
+    Open(Option<TopicId>),
+    /// Like `Open`, and begins anew at these offsets, by partition.
+    Seek(TopicId, Vec<(u32, u64)>),
+    /// Drops its state in a topic.
+    Forget(TopicId),
+    /// Changes its settings. It need not exist, and can be of any kind.
+    Configure(Vec<ConfigChange>),
+}
+
+impl QueueChange {
+    /// Returns an upper bound of its size in the metadata log.
+    pub fn weight(&self) -> usize {
+        self.group.len()
+            + 32
+            + match &self.edit {
+                Edit::Seek(_, offsets) => 15 * offsets.len(),
+                Edit::Configure(all) => crate::command::changes(all),
+                Edit::Open(_) | Edit::Forget(_) => 0,
+            }
+    }
+}

@@ -1,0 +1,123 @@
+//! Queues: the records of share groups (KIP-932) in one partition, from their first delivery until they are finished.
+//!
+//! Nothing here does I/O. A [`Desk`] runs on the core that leads the partition, takes the [`wire::Call`]s of workers,
+//! and asks its driver for operations on logs. It has a `Queue` for each group.
+//!
+//! | rule | how it is kept |
+//! |---|---|
+//! | A confirmed acceptance is final. | It is confirmed once it is in the ledger, a log with one writer at a time (`journal`). |
+//! | A deposed leader delivers nothing that its successor has finished. | It delivers only shortly after a write to the ledger, and a successor waits that long. |
+//! | The limit of deliveries and the order by key survive elections. | A record returns, or lets its key go on, only after that was written (`window`). |
+//! | A dead letter is written once. | Its producer and sequence are in the ledger before it is sent (`letters`). |
+//!
+//! Locks are not stored. A new leader delivers again what was in flight.
+
+#![cfg_attr(not(internals), doc(hidden))]
+
+mod desk;
+mod journal;
+mod letters;
+mod queue;
+mod reader;
+mod shelf;
+mod state;
+#[cfg(test)]
+mod tests;
+mod window;
+pub mod wire;
+mod workers;
+
+use std::hash::Hasher as _;
+use std::time::Duration;
+
+use highwater_metadata::group_config::ShareSettings;
+use highwater_metadata::queues::Origin;
+use highwater_shards::ids::PartitionId;
+use highwater_shards::mail::Op;
+use highwater_shards::time::Instant;
+
+pub use self::desk::Desk;
+
+/// How long an operation on a log may wait for its replicas, and a caller for its answer.
+const OPERATION_MAX: Duration = Duration::from_secs(5);
+/// The pause after an operation has failed.
+const BACKOFF: Duration = Duration::from_millis(25);
+
+/// What a desk needs to know of its surroundings.
+#[derive(Clone, Copy, Debug)]
+pub struct Context {
+    /// The monotonic time.
+    pub now: Instant,
+    /// The node's clock, in ms since 1970.
+    pub wall_ms: i64,
+    /// Whether the node's lease holds.
+    pub may_lead: bool,
+    /// Whether the core's memory for queues is used up. Queues then keep only what they need to go on.
+    pub is_tight: bool,
+}
+
+/// What the metadata says of one group in the partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Terms {
+    /// Where it begins.
+    pub origin: Origin,
+    /// Its settings.
+    pub settings: ShareSettings,
+    /// The partition that takes its dead letters, or why none does. `None` if it wants none.
+    pub letters_to: Option<Result<PartitionId, String>>,
+}
+
+/// Where an operation runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Place {
+    /// The desk's own partition.
+    Records,
+    /// The leader of that partition's ledger.
+    Ledger,
+    /// The leader of a partition for dead letters.
+    Letters(PartitionId),
+}
+
+/// What the driver has to do. `C` is its address of a caller.
+#[derive(Debug)]
+pub enum Output<C> {
+    /// Sends an encoded [`wire::Reply`].
+    Respond(C, bytes::Bytes),
+    /// Runs an operation, and passes its answer to [`Desk::on_answer`] with this ticket.
+    Run(u32, Place, Op),
+    /// Gets a new producer id for [`Desk::on_producer`].
+    NewProducer(u32),
+}
+
+/// What an operation is for. A queue has at most one of each under way, so this and its number make a ticket.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Task {
+    Journal,
+    Trim,
+    Locate,
+    Tail,
+    Lookup,
+    Probe,
+    Letters,
+}
+
+impl Task {
+    const ALL: [Self; 7] =
+        [Self::Journal, Self::Trim, Self::Locate, Self::Tail, Self::Lookup, Self::Probe, Self::Letters];
+    const BITS: u32 = 3;
+
+    fn ticket(self, queue: u32) -> u32 {
+        queue << Self::BITS | self as u32
+    }
+
+    fn of(ticket: u32) -> Option<(Self, u32)> {
+        Some((*Self::ALL.get(ticket as usize % (1 << Self::BITS))?, ticket >> Self::BITS))
+    }
+}
+
+/// Hashes bytes the same way in every release: hashes of keys are stored.
+pub fn hash(bytes: &[u8]) -> u64 {
+    let mut hasher = siphasher::sip::SipHasher13::new();
+    hasher.write(bytes);
+    hasher.finish()
+}

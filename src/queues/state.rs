@@ -1,0 +1,159 @@
+//! What is stored of one group in one partition, and its changes as the ledger holds them.
+//!
+//! Only unfinished records are listed, so a record that is stuck costs one entry, however far the others have got.
+//! These types are format 1 of the ledger.
+
+use std::collections::BTreeMap;
+
+use highwater_shards::ids::PartitionId;
+use serde::{Deserialize, Serialize};
+
+/// Why a record is given up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Death {
+    Rejected,
+    Exhausted,
+}
+
+/// A record that was read and is not finished.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Slot {
+    /// Its deliveries that have ended.
+    pub attempts: u16,
+    /// It is not delivered before this time.
+    pub due_ms: i64,
+    /// The hash of its key, if it keeps an order.
+    pub key: Option<u64>,
+    /// Set while its dead letter is to be written.
+    pub death: Option<Death>,
+}
+
+/// A range of offsets whose records with a time after `horizon_ms` have no slots yet. It is read again when the first
+/// of them is due, so that any number of delayed records takes little memory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Deferred {
+    pub end: u64,
+    pub horizon_ms: i64,
+    pub earliest_ms: i64,
+    pub count: u64,
+}
+
+/// The dead letters that are being sent, as one batch of an idempotent producer.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Outbox {
+    /// The producer's id, and the only partition that it writes to.
+    pub producer: Option<(u64, PartitionId)>,
+    pub sequence: u32,
+    pub offsets: Vec<u64>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct State {
+    /// The revision of its origin.
+    pub origin: u64,
+    /// The first offset that was not read. All slots and ranges lie below it.
+    pub next: u64,
+    slots: BTreeMap<u64, Slot>,
+    deferred: BTreeMap<u64, Deferred>,
+    pub outbox: Outbox,
+    /// `next` as of the last change that was taken. `None` if the next one has to hold everything.
+    taken: Option<u64>,
+    /// The offsets below `taken` that have changed since.
+    changed_slots: Vec<u64>,
+    changed_ranges: Vec<u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Change {
+    origin: u64,
+    is_whole: bool,
+    next: u64,
+    /// Runs of equal slots: the distance from the end of the run before, the length, and the slot. `None` is finished.
+    slots: Vec<(u64, u64, Option<Slot>)>,
+    deferred: Vec<(u64, Option<Deferred>)>,
+    outbox: Outbox,
+}
+
+impl State {
+    pub fn new(origin: u64, next: u64) -> Self {
+        Self { origin, next, ..Self::default() }
+    }
+
+    pub fn slots(&self) -> &BTreeMap<u64, Slot> {
+        &self.slots
+    }
+
+    pub fn deferred(&self) -> &BTreeMap<u64, Deferred> {
+        &self.deferred
+    }
+
+    /// Returns the first offset that is not finished.
+    pub fn start(&self) -> u64 {
+        self.slots.keys().take(1).chain(self.deferred.keys().take(1)).copied().min().unwrap_or(self.next)
+    }
+
+    pub fn put(&mut self, offset: u64, slot: Option<Slot>) -> Option<Slot> {
+        if self.taken.is_some_and(|taken| offset < taken) {
+            self.changed_slots.push(offset);
+        }
+        set(&mut self.slots, offset, slot)
+    }
+
+    pub fn defer(&mut self, first: u64, range: Option<Deferred>) -> Option<Deferred> {
+        self.changed_ranges.push(first);
+        set(&mut self.deferred, first, range)
+    }
+
+    /// Moves `next` back, after the records from there on were finished.
+    pub fn rewind(&mut self, next: u64) {
+        (self.next, self.taken) = (next, None);
+    }
+
+    /// Returns what has changed since the last call, or everything.
+    pub fn take_change(&mut self, is_whole: bool) -> Change {
+        let from = self.taken.replace(self.next).filter(|_| !is_whole);
+        let [mut changed, mut ranges] =
+            [&mut self.changed_slots, &mut self.changed_ranges].map(std::mem::take);
+        if from.is_none() {
+            (changed, ranges) = (Vec::new(), self.deferred.keys().copied().collect());
+        }
+        for offsets in [&mut changed, &mut ranges] {
+            offsets.sort_unstable();
+            offsets.dedup();
+        }
+        let old = changed.into_iter().map(|offset| (offset, self.slots.get(&offset).copied()));
+        let new = self.slots.range(from.unwrap_or(0)..).map(|(offset, slot)| (*offset, Some(*slot)));
+        let (mut slots, mut end) = (Vec::<(u64, u64, Option<Slot>)>::new(), 0);
+        for (offset, slot) in old.chain(new) {
+            match slots.last_mut() {
+                Some((_, len, same)) if offset == end && *same == slot => *len += 1,
+                _ => slots.push((offset - end, 1, slot)),
+            }
+            end = offset + 1;
+        }
+        let deferred = ranges.into_iter().map(|first| (first, self.deferred.get(&first).copied())).collect();
+        let (origin, next, outbox) = (self.origin, self.next, self.outbox.clone());
+        Change { origin, is_whole: from.is_none(), next, slots, deferred, outbox }
+    }
+
+    pub fn apply(&mut self, change: Change) {
+        if change.is_whole {
+            *self = Self::default();
+        }
+        (self.origin, self.next, self.outbox) = (change.origin, change.next, change.outbox);
+        self.taken = Some(self.next);
+        let mut end = 0;
+        for (gap, len, slot) in change.slots {
+            (end + gap..end + gap + len).for_each(|offset| _ = set(&mut self.slots, offset, slot));
+            end += gap + len;
+        }
+        change.deferred.into_iter().for_each(|(first, range)| _ = set(&mut self.deferred, first, range));
+    }
+}
+
+fn set<T>(map: &mut BTreeMap<u64, T>, key: u64, value: Option<T>) -> Option<T> {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    }
+}

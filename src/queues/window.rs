@@ -1,0 +1,298 @@
+//! The unfinished records of one group in one partition, and what each of them waits for.
+//!
+//! A record is in one of the sets here, or in none while its last change is being written.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use highwater_metadata::group_config::ShareSettings;
+use highwater_shards::time::Instant;
+
+use crate::state::{Death, Deferred, Slot, State};
+use crate::wire::{Counts, Kind, Reply, Verdict};
+use crate::{Context, Terms};
+
+/// The most records with slots, and the most deferred ranges. Reading pauses at either.
+pub(crate) const SLOTS_MAX: usize = if cfg!(test) { 64 } else { 1 << 16 };
+/// The memory of a slot or a range, with its entries in the sets.
+const SLOT_BYTES: usize = 160;
+
+#[derive(Clone, Copy, Debug)]
+struct Lock {
+    worker: u64,
+    until: Instant,
+}
+
+/// What happens once a change is stored.
+#[derive(Clone, Copy, Debug)]
+enum Then {
+    Place(u64),
+    /// Takes this `(key, offset)` out of its line.
+    Unblock(u64, u64),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Window {
+    pub state: State,
+    pub ready: BTreeSet<u64>,
+    pub dying: BTreeSet<u64>,
+    held: BTreeMap<u64, Lock>,
+    /// How many of them each worker has.
+    holdings: BTreeMap<u64, usize>,
+    /// `(due, offset)` of slots, and `(earliest, first offset)` of deferred ranges.
+    resting: BTreeSet<(i64, u64)>,
+    deferred: BTreeSet<(i64, u64)>,
+    /// `(key, offset)` of all ordered records. Those that are not the first of their key are blocked.
+    lines: BTreeSet<(u64, u64)>,
+    blocked: BTreeSet<u64>,
+    unwritten: Vec<Then>,
+    writing: Vec<Then>,
+    /// Whether something waits for the next write. Slots of records that were only read do not.
+    pub wants_write: bool,
+    pub counts: Counts,
+}
+
+impl Window {
+    pub fn new(cx: Context, state: State) -> Self {
+        let lines = state.slots().iter().filter_map(|(offset, slot)| Some((slot.key?, *offset))).collect();
+        let deferred = state.deferred().iter().map(|(first, range)| (range.earliest_ms, *first)).collect();
+        let offsets = Vec::from_iter(state.slots().keys().copied());
+        let mut window = Self { state, lines, deferred, ..Self::default() };
+        offsets.into_iter().for_each(|offset| window.place(cx, offset));
+        window
+    }
+
+    pub fn bytes(&self) -> usize {
+        (self.state.slots().len() + self.deferred.len()) * SLOT_BYTES
+    }
+
+    pub fn held(&self) -> usize {
+        self.held.len()
+    }
+
+    pub fn held_by(&self, worker: u64) -> usize {
+        self.holdings.get(&worker).copied().unwrap_or(0)
+    }
+
+    pub fn delayed(&self) -> u64 {
+        self.resting.len() as u64 + self.state.deferred().values().map(|range| range.count).sum::<u64>()
+    }
+
+    /// Adds a record that was just read.
+    pub fn admit(&mut self, cx: Context, offset: u64, slot: Slot) {
+        self.state.put(offset, Some(slot));
+        self.lines.extend(slot.key.map(|key| (key, offset)));
+        self.sort(cx, offset, slot);
+    }
+
+    /// Puts a finished record back, once that is stored.
+    pub fn revive(&mut self, offset: u64) {
+        if !self.state.slots().contains_key(&offset) {
+            self.change(offset, Slot::default());
+        }
+    }
+
+    fn change(&mut self, offset: u64, slot: Slot) {
+        self.state.put(offset, Some(slot));
+        self.unwritten.push(Then::Place(offset));
+        self.wants_write = true;
+    }
+
+    fn place(&mut self, cx: Context, offset: u64) {
+        if let Some(&slot) = self.state.slots().get(&offset).filter(|_| !self.held.contains_key(&offset)) {
+            self.sort(cx, offset, slot);
+        }
+    }
+
+    fn sort(&mut self, cx: Context, offset: u64, slot: Slot) {
+        match slot {
+            Slot { death: Some(_), .. } => self.dying.insert(offset),
+            Slot { key: Some(key), .. } if self.first_of(key) != Some(offset) => self.blocked.insert(offset),
+            Slot { due_ms, .. } if due_ms > cx.wall_ms => self.resting.insert((due_ms, offset)),
+            _ => self.ready.insert(offset),
+        };
+    }
+
+    fn first_of(&self, key: u64) -> Option<u64> {
+        self.lines.range((key, 0)..=(key, u64::MAX)).next().map(|(_, offset)| *offset)
+    }
+
+    pub fn on_write(&mut self) {
+        self.writing.append(&mut self.unwritten);
+        self.wants_write = false;
+    }
+
+    pub fn on_stored(&mut self, cx: Context) {
+        for then in std::mem::take(&mut self.writing) {
+            match then {
+                Then::Place(offset) => self.place(cx, offset),
+                Then::Unblock(key, offset) => {
+                    self.lines.remove(&(key, offset));
+                    if let Some(next) = self.first_of(key).filter(|next| self.blocked.remove(next)) {
+                        self.place(cx, next);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Makes the records ready whose time has come. Returns the time of the next one.
+    pub fn wake(&mut self, cx: Context) -> Option<i64> {
+        while let Some((_, offset)) = self.resting.first().copied().filter(|(due, _)| *due <= cx.wall_ms) {
+            self.resting.pop_first();
+            self.ready.insert(offset);
+        }
+        self.resting.first().map(|(due, _)| *due)
+    }
+
+    /// Returns the time and the first offset of the deferred range that is due first.
+    pub fn next_deferred(&self) -> Option<(i64, u64)> {
+        self.deferred.first().copied()
+    }
+
+    pub fn defer(&mut self, first: u64, range: Option<Deferred>) {
+        let range = range.filter(|range| range.count > 0 && range.end > first);
+        if let Some(old) = self.state.defer(first, range) {
+            self.deferred.remove(&(old.earliest_ms, first));
+        }
+        self.deferred.extend(range.map(|range| (range.earliest_ms, first)));
+    }
+
+    /// Locks the first ready record.
+    pub fn lock(&mut self, worker: u64, until: Instant) {
+        let offset = self.ready.pop_first().expect("the caller has seen it");
+        self.held.insert(offset, Lock { worker, until });
+        *self.holdings.entry(worker).or_default() += 1;
+        self.counts.delivered += 1;
+    }
+
+    fn unlock(&mut self, offset: u64) {
+        let Some(Lock { worker, .. }) = self.held.remove(&offset) else { return };
+        match self.holdings.get_mut(&worker) {
+            Some(count @ 2..) => *count -= 1,
+            _ => _ = self.holdings.remove(&worker),
+        }
+    }
+
+    /// Removes a record that is not held, ready or resting.
+    pub fn finish(&mut self, offset: u64) {
+        let key = self.state.put(offset, None).and_then(|slot| slot.key);
+        self.unwritten.extend(key.map(|key| Then::Unblock(key, offset)));
+        self.wants_write = true;
+    }
+
+    /// Finishes records that the log no longer has. Workers and dead letters go on with theirs.
+    pub fn drop_gone(&mut self, offsets: Range<u64>, is_gone: impl Fn(u64) -> bool) {
+        let slots = self.state.slots().range(offsets).map(|(offset, slot)| (*offset, *slot));
+        let is_free = |offset: &u64, slot: &Slot| slot.death.is_none() && !self.held.contains_key(offset);
+        for (offset, slot) in
+            Vec::from_iter(slots.filter(|(offset, slot)| is_gone(*offset) && is_free(offset, slot)))
+        {
+            self.ready.remove(&offset);
+            self.blocked.remove(&offset);
+            self.resting.remove(&(slot.due_ms, offset));
+            self.finish(offset);
+        }
+    }
+
+    /// Follows a log that has lost its records from `end` on. Their offsets will be used again.
+    pub fn truncate(&mut self, end: u64) {
+        for offset in Vec::from_iter(self.state.slots().range(end..).map(|(offset, _)| *offset)) {
+            self.unlock(offset);
+            self.dying.remove(&offset);
+            let slot = Slot { death: None, ..self.state.slots()[&offset] };
+            self.state.put(offset, Some(slot));
+        }
+        self.drop_gone(end..u64::MAX, |_| true);
+        for (first, range) in self.state.deferred().clone().into_iter().filter(|(_, range)| range.end > end) {
+            self.defer(first, Some(Deferred { end, ..range }));
+        }
+        self.state.rewind(end);
+        self.wants_write = true;
+    }
+
+    /// Ends a delivery that has not succeeded.
+    fn fail(&mut self, cx: Context, terms: &Terms, offset: u64, death: Option<Death>, backs_off: bool) {
+        self.unlock(offset);
+        let (mut slot, settings) = (self.state.slots()[&offset], &terms.settings);
+        slot.attempts = slot.attempts.saturating_add(1);
+        slot.death = death.or((slot.attempts >= settings.deliveries_max).then_some(Death::Exhausted));
+        self.counts.exhausted += u64::from(slot.death == Some(Death::Exhausted));
+        if slot.death.is_none() {
+            let wait_ms = if backs_off { backoff_ms(settings, slot.attempts) } else { 0 };
+            slot.due_ms = if wait_ms > 0 { cx.wall_ms.saturating_add_unsigned(wait_ms) } else { 0 };
+            return self.change(offset, slot);
+        }
+        self.finish(offset);
+        if terms.letters_to.is_some() {
+            self.change(offset, Slot { key: None, ..slot });
+        }
+    }
+
+    pub fn settle(
+        &mut self,
+        cx: Context,
+        terms: &Terms,
+        worker: u64,
+        verdicts: &[Verdict],
+    ) -> Result<(), Reply> {
+        // As in Kafka, what lies before the start counts as settled.
+        let (mut from, mut all) = (self.state.start(), Vec::new());
+        for &Verdict { first, last, kind } in verdicts {
+            if kind == Kind::Renew && !terms.settings.may_renew {
+                return Err(Reply::NoRenewal);
+            }
+            let (first, before) = (first.max(from), all.len());
+            if first > last {
+                continue;
+            }
+            let own = self.held.range(first..=last).filter(|(_, lock)| lock.worker == worker);
+            all.extend(own.map(|(offset, _)| (*offset, kind)));
+            let named = match kind {
+                Kind::Gap => self.state.slots().range(first..=last).count() as u64,
+                _ => (last - first).saturating_add(1),
+            };
+            if (all.len() - before) as u64 != named {
+                return Err(Reply::NotHeld);
+            }
+            from = last.saturating_add(1);
+        }
+        for (offset, kind) in all {
+            match kind {
+                Kind::Gap | Kind::Accept => {
+                    self.counts.accepted += 1;
+                    self.unlock(offset);
+                    self.finish(offset);
+                }
+                Kind::Release => {
+                    self.counts.released += 1;
+                    self.fail(cx, terms, offset, None, true);
+                }
+                Kind::Reject => {
+                    self.counts.rejected += 1;
+                    self.fail(cx, terms, offset, Some(Death::Rejected), false);
+                }
+                Kind::Renew => {
+                    _ = self.held.insert(offset, Lock { worker, until: cx.now + terms.settings.lock })
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the locks that have expired, and those of a worker that has gone. Returns when the next one expires.
+    pub fn expire(&mut self, cx: Context, terms: &Terms, gone: Option<u64>) -> Option<Instant> {
+        let is_over = |lock: &Lock| lock.until <= cx.now || Some(lock.worker) == gone;
+        let over =
+            self.held.iter().filter(|(_, lock)| is_over(lock)).map(|(offset, lock)| (*offset, lock.worker));
+        for (offset, worker) in Vec::from_iter(over) {
+            self.counts.expired += 1;
+            self.fail(cx, terms, offset, None, Some(worker) != gone);
+        }
+        self.held.values().map(|lock| lock.until).min()
+    }
+}
+
+fn backoff_ms(settings: &ShareSettings, attempts: u16) -> u64 {
+    (settings.backoff_ms << attempts.saturating_sub(1).min(32)).min(settings.backoff_ms_max)
+}

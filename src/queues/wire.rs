@@ -1,0 +1,216 @@
+//! The calls to a desk, and its replies. Between nodes and from the command line, a call travels as the records of a
+//! Produce request, as one to a service does. New variants go to the end.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// No record batch begins like this, since its offset would be negative.
+const MAGIC: [u8; 2] = [0xff, b'Q'];
+
+/// A call about one group in one partition.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Call<'a> {
+    /// The group's name.
+    pub group: &'a str,
+    /// Identifies the session that holds locks.
+    pub worker: u64,
+    /// Whether another core has passed the call on. It then goes no further.
+    pub is_relayed: bool,
+    /// What is asked.
+    pub verb: Verb,
+}
+
+/// See [`Call`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Verb {
+    /// Locks and returns records, if there are any now. Asking for none passes a wake-up on to the next worker.
+    Take(Want),
+    /// Waits until there may be records for this worker, for at most so many ms.
+    Watch(u32),
+    /// Ends or renews locks: all that are named, or none. The reply waits until that is stored.
+    Settle(Vec<Verdict>),
+    /// Releases the worker's records.
+    Leave,
+    /// Asks for the [`Status`]. Any node takes this.
+    Describe,
+    /// Puts finished records back. Any node takes this.
+    Revive(Vec<u64>),
+}
+
+/// The limits of a [`Verb::Take`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Want {
+    /// The most records.
+    pub records: u32,
+    /// The most bytes. The first record may have more, unless the worker has company for it.
+    pub bytes: u32,
+    /// Whether the worker gets records of other partitions together with these.
+    pub has_company: bool,
+}
+
+/// What a worker says of the offsets `first..=last`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "see above")]
+pub struct Verdict {
+    pub first: u64,
+    pub last: u64,
+    pub kind: Kind,
+}
+
+/// Kafka's types of acknowledgements, in the order of their numbers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Kind {
+    /// There was no record.
+    Gap,
+    /// It is done.
+    Accept,
+    /// It is to be delivered again.
+    Release,
+    /// It cannot be done.
+    Reject,
+    /// The worker needs more time.
+    Renew,
+}
+
+impl Verdict {
+    /// Adds a verdict to ascending ones, as part of the last one if it can be.
+    pub fn push(self, all: &mut Vec<Self>) {
+        match all.last_mut() {
+            Some(before) if before.kind == self.kind && before.last + 1 == self.first => {
+                before.last = self.last
+            }
+            _ => all.push(self),
+        }
+    }
+}
+
+/// The offsets `first..=last` are locked for their delivery number `count`, which begins at 1.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "see above")]
+pub struct Acquired {
+    pub first: u64,
+    pub last: u64,
+    pub count: u16,
+}
+
+/// The reply to a [`Call`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Reply {
+    /// It is done, or a watch is over.
+    Done,
+    /// Nothing was done, because the queue is not served here at the moment.
+    Again,
+    /// The worker does not hold a record that it has named, so nothing was done.
+    NotHeld,
+    /// The group does not allow renewals, so nothing was done.
+    NoRenewal,
+    /// It may or may not be stored.
+    Doubtful,
+    /// Comes with record batches, which hold exactly these offsets.
+    Taken {
+        /// Ascending.
+        acquired: Vec<Acquired>,
+        /// Whether this is a record's last delivery, which should go without company.
+        is_alone: bool,
+    },
+    /// See [`Verb::Describe`].
+    Status(Box<Status>),
+    /// So many records are back. The log no longer has the others.
+    Revived(u32),
+}
+
+/// One group in one partition, for operators.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Status {
+    /// The first offset that is not finished.
+    pub start: u64,
+    /// The records that are not finished. Offsets that the group has not read yet count as records.
+    pub lag: u64,
+    /// Those of them that workers hold.
+    pub in_flight: u64,
+    /// Those that wait for a time.
+    pub delayed: u64,
+    /// Those that were delivered before.
+    pub retried: u64,
+    /// Those whose dead letters are not written yet.
+    pub dying: u64,
+    /// The offset that was delivered most often, and how often.
+    pub most_tried: Option<(u64, u16)>,
+    /// The timestamp of the record at `start`.
+    pub oldest_ms: Option<i64>,
+    /// Since this core serves the queue.
+    pub counts: Counts,
+    /// What keeps it from going on.
+    pub problem: Option<String>,
+}
+
+impl Status {
+    /// Returns the records that wait for a worker, or for an earlier record of their key.
+    pub fn waiting(&self) -> u64 {
+        self.lag.saturating_sub(self.in_flight + self.delayed + self.dying)
+    }
+}
+
+/// Numbers of records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct Counts {
+    pub delivered: u64,
+    pub accepted: u64,
+    pub released: u64,
+    pub rejected: u64,
+    /// Their lock has expired, or their worker has gone.
+    pub expired: u64,
+    /// They have reached the limit of deliveries.
+    pub exhausted: u64,
+}
+
+impl<'a> Call<'a> {
+    /// Returns a call that was not relayed.
+    pub fn new(group: &'a str, worker: u64, verb: Verb) -> Self {
+        Self { group, worker, is_relayed: false, verb }
+    }
+
+    /// Whether the bytes are meant to be a call.
+    #[inline]
+    pub fn is_one(bytes: &[u8]) -> bool {
+        bytes.starts_with(&MAGIC)
+    }
+
+    /// Returns `None` for anything else than a whole call.
+    pub fn decode(bytes: &'a [u8]) -> Option<Self> {
+        postcard::from_bytes(bytes.strip_prefix(&MAGIC)?).ok()
+    }
+
+    /// See [`Self::decode`].
+    pub fn encode(&self) -> Bytes {
+        let mut bytes = Vec::with_capacity(64);
+        bytes.extend(MAGIC);
+        postcard::to_extend(self, bytes).expect("a vector takes everything").into()
+    }
+}
+
+impl Reply {
+    /// Encodes a reply without records.
+    pub fn encode(&self) -> Bytes {
+        self.encode_after(Vec::new())
+    }
+
+    /// The reply follows the records, so that they need not be copied.
+    pub(crate) fn encode_after(&self, records: Vec<u8>) -> Bytes {
+        let at = records.len() as u32;
+        let mut bytes = postcard::to_extend(self, records).expect("a vector takes everything");
+        bytes.extend(at.to_le_bytes());
+        bytes.into()
+    }
+
+    /// Returns the reply and its records. Anything unreadable is [`Self::Doubtful`].
+    pub fn decode(bytes: &Bytes) -> (Self, Bytes) {
+        let read = || {
+            let (rest, at) = bytes.split_last_chunk()?;
+            let at = u32::from_le_bytes(*at) as usize;
+            Some((postcard::from_bytes(rest.get(at..)?).ok()?, bytes.slice(..at)))
+        };
+        read().unwrap_or((Self::Doubtful, Bytes::new()))
+    }
+}

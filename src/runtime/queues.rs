@@ -1,0 +1,65 @@
+//! Sums up what leaders say of their queues, for the page, the metrics and `highwater group`.
+
+use highwater_queues::wire::{Counts, Status};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+/// A group, a topic and a partition, with its status.
+pub(crate) type Led = ((String, String, u32), Status);
+
+const PROBLEMS_MAX: usize = 5;
+
+#[derive(Default, Serialize)]
+pub(crate) struct Summary {
+    pub lag: u64,
+    pub waiting: u64,
+    pub in_flight: u64,
+    pub delayed: u64,
+    pub retried: u64,
+    pub dying: u64,
+    pub oldest_age_ms: Option<i64>,
+    #[serde(skip)]
+    pub counts: Counts,
+    pub problems: Vec<String>,
+}
+
+impl Summary {
+    pub fn add(&mut self, topic: &str, index: u32, status: Option<&Status>, now_ms: i64) {
+        let problem = status
+            .map_or(Some("its leader does not answer, or does not serve it yet"), |of| of.problem.as_deref());
+        let problem = problem.filter(|_| self.problems.len() < PROBLEMS_MAX);
+        self.problems.extend(problem.map(|problem| format!("{topic}:{index}: {problem}")));
+        let Some(of) = status else { return };
+        self.oldest_age_ms =
+            self.oldest_age_ms.max(of.oldest_ms.filter(|ms| *ms >= 0).map(|ms| (now_ms - ms).max(0)));
+        for (sum, more) in [
+            (&mut self.lag, of.lag),
+            (&mut self.waiting, of.waiting()),
+            (&mut self.in_flight, of.in_flight),
+            (&mut self.delayed, of.delayed),
+            (&mut self.retried, of.retried),
+            (&mut self.dying, of.dying),
+            (&mut self.counts.delivered, of.counts.delivered),
+            (&mut self.counts.accepted, of.counts.accepted),
+            (&mut self.counts.released, of.counts.released),
+            (&mut self.counts.rejected, of.counts.rejected),
+            (&mut self.counts.expired, of.counts.expired),
+            (&mut self.counts.exhausted, of.counts.exhausted),
+        ] {
+            *sum += more;
+        }
+    }
+
+    /// Returns one partition as the page and the command show it.
+    pub fn row(topic: &str, index: u32, status: Option<&Status>, now_ms: i64) -> Value {
+        let mut own = Self::default();
+        own.add(topic, index, status, now_ms);
+        let mut row = if status.is_some() { json!(own) } else { json!({ "problems": own.problems }) };
+        (row["topic"], row["partition"], row["start_offset"]) =
+            (json!(topic), json!(index), json!(status.map(|of| of.start)));
+        let tried = status.and_then(|of| of.most_tried);
+        row["most_tried"] =
+            json!(tried.map(|(offset, deliveries)| json!({ "offset": offset, "deliveries": deliveries })));
+        row
+    }
+}
