@@ -1,5 +1,6 @@
-"""Sends the same random requests to Apache Kafka and to Highwater, and fails on any difference that is not intended.
+"""Sends the same requests to Apache Kafka and to Highwater, and fails on any difference that is not intended.
 
+Random requests come first, then the stories of groups.
 Both are single nodes with the id 1 on this host, and lose their topics. `run.sh` starts them.
 """
 
@@ -14,36 +15,24 @@ import zipfile
 
 from intended import DIFFERENCES, OWN
 from invent import WEIGHTS, Inventor, crc32c, subject
-from wire import Api, Broker
+from stories import STORIES, Stage
+from wire import Api, Broker, wait_for
 
 # Kafka answers these before its broker has applied the change.
 CHANGES = ("CreateTopics", "DeleteTopics", "CreatePartitions", "AlterConfigs", "IncrementalAlterConfigs", "AlterClientQuotas")
 BARRIER = "__barrier"
-PATIENCE_S = 600
 STARTED_MS = int(time.time() * 1000)
 
 # `path` names a field, with the subject of each list item in brackets. `beside` is Kafka's structure around the field.
 Difference = collections.namedtuple("Difference", "path kafka ours beside")
 
 
-def wait_for(question, pause_s=0.002):
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
-        try:
-            if answer := question():
-                return answer
-        except ConnectionRefusedError:
-            pass
-        assert time.monotonic() < deadline, "a broker does not get ready"
-        time.sleep(pause_s)
-
-
 def batches(records):
     """Returns the header fields of each batch, and its records unless they are compressed."""
     while records:
-        base, length, epoch, _, crc, attributes, last, _, max_ms, *producer = struct.unpack_from(">qiibIhiqqqhii", records)
+        base, length, epoch, _, crc, attributes, last, _, max_ms, *producer, count = struct.unpack_from(">qiibIhiqqqhii", records)
         batch, records = records[:12 + length], records[12 + length:]
-        yield dict(Index=base, Epoch=epoch, IsSound=crc == crc32c(batch[21:]), Attributes=attributes, Last=last,
+        yield dict(Index=base, Epoch=epoch, IsSound=crc == crc32c(batch[21:]), Attributes=attributes, Last=last, Count=count,
                    Timestamp=max_ms, Producer=tuple(producer), Body=None if attributes & 7 else batch[61:])
 
 
@@ -52,7 +41,9 @@ def plain(value, names, field=None):
     if isinstance(value, dict):
         return {name: plain(each, names, name) for name, each in value.items() if name not in OWN}
     if isinstance(value, list):
-        return [plain(each, names) for each in value if not re.search("__(barrier|consumer)", subject(each))]
+        return [plain(each, names) for each in value if not re.search("__(barrier|consumer|share|highwater)", subject(each))]
+    if field in ("MemberId", "Leader"):
+        return names.get(value, value)
     if field == "Records":
         return plain(list(batches(value)), names)
     if field == "TopicId":
@@ -88,7 +79,7 @@ class Pair:
         self.apis = {name: Api(jar, name) for name in WEIGHTS}
         self.brokers = self.kafka, self.ours = [Broker(port) for port in ports]
         self.versions = {api.name: list(api.requests) for api in self.apis.values()}
-        self.barrier, self.appended = STARTED_MS, set()
+        self.started_ms, self.barrier, self.appended = STARTED_MS, STARTED_MS, set()
         for broker in self.brokers:
             ranges = {each["ApiKey"]: each for each in wait_for(lambda: self.call(broker, "ApiVersions", 0), 0.2)["ApiKeys"]}
             for name, api in self.apis.items():
@@ -157,6 +148,24 @@ class Pair:
             self.wait_until_visible(ours)
         return differences(kafka, ours, api.name)
 
+    def load_share_coordinator(self):
+        """Kafka creates the topic for the state of share groups on demand, and fails requests meanwhile."""
+        key = "g:AAAAAAAAAAAAAAAAAAAAAg:0"
+        wait_for(lambda: self.call(self.kafka, "FindCoordinator", 6, KeyType=2, CoordinatorKeys=[key])["Coordinators"][0]["ErrorCode"] == 0)
+        groups = [dict(GroupId="g", Topics=[dict(TopicName=BARRIER, Partitions=[0])])]
+        wait_for(lambda: not re.search("'ErrorCode': [^0]", str(self.call(self.kafka, "DescribeShareGroupOffsets", 0, Groups=groups))))
+
+    def tell(self, story, name, versions):
+        """Runs a story against both brokers, and returns the differences between their answers."""
+        notes = []
+        for broker in self.brokers:
+            stage = Stage(self, broker, name, versions)
+            stage.create(name, 2)
+            story(stage)
+            names = stage.members | {id: topic for topic, id in broker.topic_ids.items()}
+            notes.append({step: plain(response, names) for step, response in stage.notes.items()})
+        return [found for step in notes[0] for found in differences(notes[0][step], notes[1][step], f"{story.__name__}: {step}")]
+
     def wait_until_visible(self, produced):
         """With acks=1 the node answers before the flush, for which its high watermark waits."""
         for topic in produced["Responses"]:
@@ -190,10 +199,22 @@ def main():
     parser.add_argument("ports", type=int, nargs=2, help="Kafka's, then Highwater's")
     parser.add_argument("--first-seed", type=int, default=1)
     parser.add_argument("--seeds", type=int, default=1)
-    parser.add_argument("--requests", type=int, default=1500, help="for each seed")
+    parser.add_argument("--requests", type=int, default=1200, help="for each seed")
     args = parser.parse_args()
     pair = Pair(args.jar, args.ports)
     intended, unintended = collections.Counter(), collections.Counter()
+
+    def judge(found, place, request=""):
+        reasons = (why for path, holds, why in DIFFERENCES if re.fullmatch(f"(.*: )?(.*/)?(?:{path})", found.path) and holds(found))
+        if why := next(reasons, None):
+            intended[why] += 1
+            return
+        kind = re.sub(r"(?<!Configs)\[.*?\](?=\.|$)", "[]", found.path), found[1:3] if found.path.endswith("ErrorCode") else None
+        unintended[kind] += 1
+        if unintended[kind] <= 2:
+            print(f"{place} {found.path}: Kafka {found.kafka!r:.300}, "
+                  f"Highwater {found.ours!r:.300}\n    {request!s:.700}".rstrip(), flush=True)
+
     for seed in range(args.first_seed, args.first_seed + args.seeds):
         pair.reset()
         dice = random.Random(seed)
@@ -202,17 +223,15 @@ def main():
             api, version = pair.apis[name], dice.choice(pair.versions[name])
             request = inventor.request(api, version)
             for found in pair.compare(api, version, request):
-                if why := next((why for path, holds, why in DIFFERENCES if re.fullmatch(path, found.path) and holds(found)), None):
-                    intended[why] += 1
-                    continue
-                kind = re.sub(r"\[.*?\](?=\.|$)", "[]", found.path), found[1:3] if found.path.endswith("ErrorCode") else None
-                unintended[kind] += 1
-                if unintended[kind] <= 2:
-                    print(f"seed {seed}, request {number}, v{version} {found.path}: Kafka {found.kafka!r:.300}, "
-                          f"Highwater {found.ours!r:.300}\n    {request!r:.700}", flush=True)
+                judge(found, f"seed {seed}, request {number}, v{version}", request)
+    pair.load_share_coordinator()
+    for number, (story, versions) in enumerate(STORIES):
+        for found in pair.tell(story, f"story-{number}", versions):
+            judge(found, "old versions," if versions else "latest versions,")
     for _, _, why in DIFFERENCES:
         print(f"{intended[why]:7} intended: {why}")
-    print(f"{args.seeds} seeds of {args.requests} requests to {len(WEIGHTS)} APIs: {unintended.total()} other differences")
+    print(f"{args.seeds} seeds of {args.requests} requests and {len(STORIES)} stories, to {len(WEIGHTS)} APIs: "
+          f"{unintended.total()} other differences")
     sys.exit(bool(unintended))
 
 

@@ -5,7 +5,7 @@ import struct
 
 from wire import varint
 
-# How often each API is asked.
+# How often each API is asked. Those with 0 occur only in `stories.py`.
 WEIGHTS = dict(
     Produce=14, Fetch=10, ListOffsets=8, Metadata=3, OffsetCommit=3, OffsetFetch=3, FindCoordinator=1, Heartbeat=1,
     LeaveGroup=1, SyncGroup=1, DescribeGroups=1, ListGroups=1, ApiVersions=1, CreateTopics=6, DeleteTopics=1,
@@ -13,7 +13,9 @@ WEIGHTS = dict(
     DescribeLogDirs=1, CreatePartitions=2, DeleteGroups=1, ElectLeaders=1, IncrementalAlterConfigs=4,
     AlterPartitionReassignments=1, ListPartitionReassignments=1, OffsetDelete=1, DescribeClientQuotas=2,
     AlterClientQuotas=2, DescribeQuorum=1, UpdateFeatures=1, DescribeCluster=1, UnregisterBroker=1,
-    ConsumerGroupDescribe=1, ListConfigResources=1, DescribeTopicPartitions=2)
+    ConsumerGroupDescribe=1, ListConfigResources=1, DescribeTopicPartitions=2, JoinGroup=0, ConsumerGroupHeartbeat=0,
+    ShareGroupHeartbeat=0, ShareGroupDescribe=0, ShareFetch=0, ShareAcknowledge=0, DescribeShareGroupOffsets=0,
+    AlterShareGroupOffsets=0, DeleteShareGroupOffsets=0)
 
 TOPICS = ["a", "a", "a", "a", "b", "b", "b", "c.d", "c.d", "c_d", "", "bad name!"]
 DAY_MS = 86_400_000
@@ -121,6 +123,16 @@ def crc32c(data):
     return crc ^ 0xFFFFFFFF
 
 
+def batch_of(records, first_ms, span_ms=0, codec=0, producer=(-1, -1, -1), is_damaged=False):
+    body = b"".join(varint(2 * len(record)) + record for record in records)
+    if codec == 1:
+        body = gzip.compress(body, mtime=0)
+    elif codec == 4:  # a zstd frame with one raw block
+        body = b"\x28\xb5\x2f\xfd\x20" + bytes([len(body)]) + (len(body) << 3 | 1).to_bytes(3, "little") + body
+    covered = struct.pack(">hiqqqhii", codec, len(records) - 1, first_ms, first_ms + span_ms, *producer, len(records)) + body
+    return struct.pack(">qiibI", 0, len(covered) + 9, -1, 2, crc32c(covered) ^ is_damaged) + covered
+
+
 class Inventor:
     def __init__(self, dice, now_ms):
         self.dice, self.past_ms = dice, now_ms - 60_000
@@ -142,6 +154,8 @@ class Inventor:
         items = [self.one(field, siblings) for _ in range(count)]
         if self.api == "CreatePartitions" and field.name == "Assignments":
             return items or None
+        if self.api == "CreateTopics" and field.name == "Topics":
+            return list({item["Name"].replace("_", "."): item for item in items}.values())
         return list({subject(item): item for item in items}.values())
 
     def one(self, field, siblings):
@@ -171,9 +185,7 @@ class Inventor:
             return choose(self.settings[siblings["Name"]] * 5 + ["x", None])
         if field.type == "bool":
             return choose([False, True])
-        if field.type in ("string", "bytes"):
-            return None if field.default == "null" else "" if field.type == "string" else b""
-        return int(str(field.default or 0), 0)
+        return field.default_value()
 
     def batch(self):
         """Returns a record batch with at most one oddity."""
@@ -182,12 +194,6 @@ class Inventor:
         count, codec = choose([1, 2, 3]), choose([0, 0, 0, 1, 4 if self.version >= 7 else 0])
         key = b"\x01" if oddity == "keyless" else b"\x02k"
         records = [bytes([0, 2 * at, 2 * at]) + key + b"\x02v\0" for at in range(count)]
-        body = b"".join(varint(2 * len(record)) + record for record in records)
-        if codec == 1:
-            body = gzip.compress(body, mtime=0)
-        elif codec == 4:  # a zstd frame with one raw block
-            body = b"\x28\xb5\x2f\xfd\x20" + bytes([len(body)]) + (len(body) << 3 | 1).to_bytes(3, "little") + body
         first_ms = self.past_ms + {"ahead": 2 * DAY_MS, "behind": -2 * DAY_MS}.get(oddity, choose([0, 1, 5]))
         producer = (77, choose([0, 0, 0, 1]), choose([0, 0, 1, 2, 3])) if oddity == "idempotent" else (-1, -1, -1)
-        covered = struct.pack(">hiqqqhii", codec, count - 1, first_ms, first_ms + count - 1, *producer, count) + body
-        return struct.pack(">qiibI", 0, len(covered) + 9, -1, 2, crc32c(covered) ^ (oddity == "crc")) + covered
+        return batch_of(records, first_ms, count - 1, codec, producer, oddity == "crc")

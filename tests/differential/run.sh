@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Starts Apache Kafka and a node, and compares their answers to the same random requests:
+# Starts Apache Kafka and a node, and compares their answers to the same requests:
 #
 #   tests/differential/run.sh HIGHWATER [--seeds 10] [--requests 5000] [--first-seed 1]
 #
@@ -48,6 +48,19 @@ broker.session.timeout.ms=600000
 offsets.topic.replication.factor=1
 offsets.commit.timeout.ms=60000
 group.coordinator.append.linger.ms=0
+group.initial.rebalance.delay.ms=0
+group.consumer.assignment.interval.ms=0
+group.consumer.assignor.offload.enable=false
+group.consumer.max.session.timeout.ms=1800000
+group.share.assignment.interval.ms=0
+group.share.assignor.offload.enable=false
+group.share.max.session.timeout.ms=1800000
+group.share.max.record.lock.duration.ms=1800000
+share.coordinator.append.linger.ms=0
+share.coordinator.state.topic.num.partitions=1
+share.coordinator.state.topic.replication.factor=1
+share.coordinator.state.topic.min.isr=1
+share.coordinator.write.timeout.ms=60000
 END
 java=("${JAVA_HOME:+$JAVA_HOME/bin/}java" -Xmx512m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Djava.io.tmpdir="$work" -cp "$lib/*")
 # With eligible leader replicas, Kafka would set a cluster-wide min.insync.replicas that cannot be removed.
@@ -61,6 +74,7 @@ cat > "$work/highwater.yaml" << END
 cluster:
   client_addr: 127.0.0.1:$ours
   topic_defaults: {partitions: 1, batch_bytes_max: 1048588}
+  groups: {first_rebalance_delay_ms: 0}
 cores: {shard_count: 2, spin_us: 0}
 storage: {data_dir: $work/highwater, journal_file_bytes: 8MiB}
 admin: {addr: none}

@@ -5,10 +5,26 @@ import json
 import re
 import socket
 import struct
+import time
 import zipfile
 
+PATIENCE_S = 600
+# A timeout that no run reaches.
+LONG_MS = 1_800_000
 FIXED = {name: struct.Struct(">" + code) for name, code in dict(
     bool="?", int8="b", int16="h", uint16="H", int32="i", int64="q", float64="d", uuid="16s").items()}
+
+
+def wait_for(question, pause_s=0.002):
+    deadline = time.monotonic() + PATIENCE_S
+    while True:
+        try:
+            if answer := question():
+                return answer
+        except ConnectionRefusedError:
+            pass
+        assert time.monotonic() < deadline, "a broker does not get ready"
+        time.sleep(pause_s)
 
 
 def versions(text):
@@ -33,6 +49,15 @@ class Field:
         self.fields = [each for each in fields if each.tag is None]
         self.tagged = {int(each.tag): each for each in fields if each.tag is not None}
 
+    def default_value(self):
+        if self.default == "null":
+            return None
+        if self.is_list or self.is_struct:
+            return [] if self.is_list else {}
+        if self.type in ("string", "uuid", "bytes", "records"):
+            return "" if self.type in ("string", "uuid") else b""
+        return self.default in (True, "true") if self.type == "bool" else int(str(self.default or 0), 0)
+
     def length_of(self, value, width):
         length = -1 if value is None else len(value)
         return varint(length + 1) if self.is_flexible else FIXED[width].pack(length)
@@ -44,7 +69,7 @@ class Field:
         if self.is_struct:
             if value is None:
                 return b"\xff"
-            body = b"".join(each.encode(value[each.name], ids) for each in self.fields)
+            body = b"".join(each.encode(value.get(each.name, each.default_value()), ids) for each in self.fields)
             return b"\x01" * (self.is_nullable and not is_item) + body + b"\0" * self.is_flexible
         if self.type == "uuid":
             return ids.get(value) or value.encode().ljust(16, b"\0")
@@ -109,7 +134,10 @@ class Broker:
         self.port, self.stream, self.topic_ids = port, None, {}
 
     def call(self, api, version, request):
-        """Returns the response, or "closed" if the broker closes the connection instead."""
+        self.send(api, version, request)
+        return self.receive(api, version)
+
+    def send(self, api, version, request):
         if self.stream is None:
             self.stream = socket.create_connection(("127.0.0.1", self.port), 120).makefile("rwb")
         schema = api.requests[version]
@@ -117,11 +145,14 @@ class Broker:
         frame += schema.encode(request, self.topic_ids)
         self.stream.write(struct.pack(">i", len(frame)) + frame)
         self.stream.flush()
+
+    def receive(self, api, version):
+        """Returns the response, or "closed" if the broker closes the connection instead."""
         if not self.stream.peek(1):
             self.stream = None
             return "closed"
         source = io.BytesIO(self.stream.read(read(self.stream, "int32")))
-        source.read(5 if schema.is_flexible and api.name != "ApiVersions" else 4)
+        source.read(5 if api.requests[version].is_flexible and api.name != "ApiVersions" else 4)
         response = api.responses[version].decode(source)
         assert not source.read(), f"bytes after the end of {api.name} v{version}"
         return response
