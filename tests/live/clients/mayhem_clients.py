@@ -90,6 +90,8 @@ class Writer(Client):
     """The only producer of its topic, so a record's offset must be its number. It sends `burst` records to each
     partition, and rests."""
 
+    entry = staticmethod(entry)
+
     def __init__(self, fleet, topic, burst, rest_s):
         super().__init__(fleet, f"writer-{topic}")
         self.topic, self.burst, self.rest_s, self.sent, self.errors = topic, burst, rest_s, 0, []
@@ -117,7 +119,7 @@ class Writer(Client):
     def step(self):
         if self.sent - self.progress < max(self.burst, 100):
             for number, partition in itertools.product(range(self.sent, self.sent + self.burst), self.acknowledged):
-                key, value = entry(self.topic, number)
+                key, value = self.entry(self.topic, number)
                 told = lambda error, message, number=number: self.on_delivery(number, error, message)
                 self.producer.produce(self.topic, value, key, partition, on_delivery=told, headers={"n": str(number)})
             self.sent += self.burst
