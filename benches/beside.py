@@ -4,6 +4,7 @@
     benches/beside.py kafka --write         the figures of README.md and docs/; needs Maven and Java 17
     benches/beside.py alone                 the same loads without Kafka
     benches/beside.py aeron                 a replicated service beside Aeron Cluster; needs Maven and Java 17
+    benches/beside.py queues                a share group beside Kafka; needs Maven, Java 17 and Go
     benches/beside.py path/to/highwater
     benches/beside.py plain                 TLS for clients (one node) and between nodes (three) beside none; needs openssl
 
@@ -26,7 +27,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from comparison import aeron, pages, table
+from comparison import aeron, pages, queues, table
 from comparison.brokers import JOIN_DELAY_MS, Brokers, Highwater, Kafka, fetch_kafka
 from comparison.loads import BESIDE_HIGHWATER, BESIDE_KAFKA, BESIDE_PLAIN, Load
 from comparison.rounds import Runs, connection_costs, forgiven, measure
@@ -42,7 +43,7 @@ ROUND_SECONDS, LOAD_SECONDS, START_SECONDS, END_SECONDS = 7, 15, 25, 15
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("other", help="`kafka`, `aeron`, `alone`, `plain`, or the path of another highwater binary")
+    add("other", help="`kafka`, `aeron`, `queues`, `alone`, `plain`, or the path of another highwater binary")
     add("--node", type=Path, default=TARGET / "release/highwater")
     add("--bench", type=Path, default=TARGET / "release/highwater-bench")
     add("--ledger", type=Path, default=TARGET / "release/examples/ledger", help="the service for `aeron`")
@@ -61,8 +62,9 @@ def parse() -> argparse.Namespace:
         parser.error(str(error))
     if options.write and options.other != "kafka" and not (options.smoke and options.other == "alone"):
         parser.error("--write is for `kafka`")
-    others = [] if options.other in ("kafka", "aeron", "alone", "plain") else [Path(options.other)]
-    for program in (options.node, options.ledger if options.other == "aeron" else options.bench, *others):
+    others = [] if options.other in ("kafka", "aeron", "queues", "alone", "plain") else [Path(options.other)]
+    clients = {"aeron": [options.ledger], "queues": []}.get(options.other, [options.bench])
+    for program in (options.node, *clients, *others):
         if not program.is_file():
             parser.error(f"{program} is missing: cargo build --release --bin highwater --bin highwater-bench --example ledger")
     return options
@@ -142,7 +144,7 @@ def main() -> int:
     if options.other == "aeron":
         aeron.compare(options.node.resolve(), options.ledger.resolve(), options.dir.resolve(), options.runs or 3)
         return 0
-    if options.other == "kafka":
+    if options.other in ("kafka", "queues"):
         try:
             fetch_kafka(TARGET)
         except (OSError, subprocess.CalledProcessError) as error:
@@ -159,6 +161,9 @@ def main() -> int:
             is_smoke=options.smoke,
             deadline=began + minutes * 60 - END_SECONDS,
         )
+        if options.other == "queues":
+            queues.compare(setting, TARGET)
+            return 0
         rows = publish(setting, options, loads) if options.write else list(compare(setting, options.other, loads))
     other = "" if options.other == "alone" else options.other
     print("", *table.shortfalls(rows, other, setting.rounds), sep="\n")

@@ -119,8 +119,8 @@ class Brokers(ABC):
                 self.settle()
         return self.history[1]
 
-    def start(self) -> None:
-        """Starts the nodes that do not run, and waits until the cluster takes a record."""
+    def start(self, probe: Sequence[str] = ()) -> None:
+        """Starts the nodes that do not run, and waits until the cluster takes a record or the command `probe` succeeds."""
         running = [number for number, process in self.processes.items() if process.poll() is None]
         if len(running) == self.nodes:
             return
@@ -138,7 +138,7 @@ class Brokers(ABC):
                 if process.poll() is not None:
                     raise RunError(f"node {number} ended:\n{(self.home / f'{number}.log').read_text()[-1500:]}")
             try:
-                self.setting.run(*self.bench("produce --records 1 --warmup 0s", "first"))
+                self.setting.run(*(probe or self.bench("produce --records 1 --warmup 0s", "first")))
                 self.failed_starts = 0
                 return
             except RunError:
@@ -271,6 +271,8 @@ class Kafka(Brokers):
             "controller.listener.names": "CONTROLLER",
             "controller.quorum.voters": ",".join(f"{n}@{peer}" for n, peer in enumerate(self.peers, 1)),
             "offsets.topic.replication.factor": self.nodes,
+            "share.coordinator.state.topic.replication.factor": self.nodes,
+            "share.coordinator.state.topic.min.isr": min(self.nodes, 2),
             "group.initial.rebalance.delay.ms": JOIN_DELAY_MS,
             # Deleted topics leave the disk and the page cache before the next run.
             "log.segment.delete.delay.ms": 100,
