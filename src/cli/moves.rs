@@ -14,6 +14,7 @@ use super::output::{count, list, refused};
 use super::progress::Progress;
 use crate::error::Failure;
 use crate::metadata::placement::{MovePlan, NodeView, Placed};
+use crate::metadata::queues::{is_ledger, ledger_name};
 use crate::runtime::layout::{Layout, Partition};
 
 /// Maximum number of partitions in one request.
@@ -48,7 +49,16 @@ pub(super) fn not_a_member(id: NodeId) -> Failure {
 pub(super) fn site(layout: &Layout) -> (Vec<NodeView>, Vec<Placed>) {
     let nodes = layout.nodes.iter().filter(|(_, node)| node.takes_replicas);
     let nodes = nodes.map(|(id, node)| NodeView { rack: node.rack.clone(), ..NodeView::new(*id) });
-    (nodes.collect(), layout.partitions.iter().map(|p| (p.id(), p.target()).into()).collect())
+    // A ledger that lies beside its topic moves with it, so it needs no plan of its own.
+    let beside = layout.partitions.iter().map(|p| ((ledger_name(p.id().topic), p.partition), p.target()));
+    let beside = BTreeMap::from_iter(beside);
+    let follows = |p: &Partition| {
+        is_ledger(&p.topic) && beside.get(&(p.topic.clone(), p.partition)) == Some(&p.target())
+    };
+    (
+        nodes.collect(),
+        layout.partitions.iter().filter(|p| !follows(p)).map(|p| (p.id(), p.target()).into()).collect(),
+    )
 }
 
 /// Returns the plan's moves, plus the moves that are already in progress.

@@ -244,13 +244,13 @@ impl Front for Kafka {
             return;
         }
         if part == SHARE_WATCH {
-            let fetch = if let Some((header, Other::ShareFetch(fetch))) = &mut session.other {
-                Some((&*header, &mut **fetch))
+            if let Some((header, Other::ShareFetch(fetch))) = &mut session.other {
+                let goes_on = session.shares.on_watch(cx, fetch.wanting(), number, &answer);
+                let answer = goes_on.then(|| fetch.proceed(self, cx, header, &mut session.shares, false));
+                self.answer_other(cx, session, answer.flatten());
             } else {
-                None
-            };
-            let answer = session.shares.on_watch(self, cx, fetch, number, answer);
-            self.answer_other(cx, session, answer);
+                session.shares.on_watch(cx, None, number, &answer);
+            }
         } else if let Some(produce) = session.produce(number) {
             produce.on_answer(part, answer);
         } else if matches!(answer, Answer::Readable) && self.fetch_sessions.wake(cx.conn, token) {

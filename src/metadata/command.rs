@@ -17,7 +17,6 @@ use super::groups::GroupChange;
 use super::image::{Capabilities, DiskId, Endpoint, FeatureLevel, Incarnation, RegistrationEpoch};
 use super::key_values::StoreOp;
 use super::listeners::Advertised;
-use super::queues::QueueChange;
 use super::quotas::QuotaChange;
 use super::security::SecurityChange;
 
@@ -389,6 +388,43 @@ impl ConfigOp {
     pub const Unset: Self = Self::Delete;
 }
 
+/// A change of one group.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct QueueChange {
+    /// The group's name.
+    pub group: String,
+    /// What happens to it.
+    pub edit: Edit,
+}
+
+/// The kinds of [`QueueChange`]. They are stored, so new ones go to the end.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Edit {
+    /// Makes it a share group, which consumes this topic if there is one.
+    Open(Option<TopicId>),
+    /// Like `Open`, and begins anew at these offsets, by partition.
+    Seek(TopicId, Vec<(u32, u64)>),
+    /// Drops its state in a topic.
+    Forget(TopicId),
+    /// Changes its settings. It need not exist, and can be of any kind.
+    Configure(Vec<ConfigChange>),
+}
+
+impl QueueChange {
+    /// Returns an upper bound of its size in the metadata log.
+    pub fn weight(&self) -> usize {
+        self.group.len()
+            + 32
+            + match &self.edit {
+                Edit::Seek(_, offsets) => 15 * offsets.len(),
+                Edit::Configure(all) => changes(all),
+                Edit::Open(_) | Edit::Forget(_) => 0,
+            }
+    }
+}
+
 impl Command {
     /// Returns an upper bound of the command's encoded length, in bytes.
     pub fn weight(&self) -> usize {
@@ -509,7 +545,7 @@ fn replica_sets(sets: &[Vec<NodeId>]) -> usize {
     3 + sets.iter().map(|set| replica_set(set)).sum::<usize>()
 }
 
-pub(crate) fn changes(changes: &[ConfigChange]) -> usize {
+fn changes(changes: &[ConfigChange]) -> usize {
     3 + changes.iter().map(|c| c.key.len() + c.op.operand().len() + 8).sum::<usize>()
 }
 

@@ -16,11 +16,10 @@ use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 
 use super::listeners::Advertised;
-use crate::group_config::GroupConfig;
 use crate::groups::{GroupUpdate, StoredGroup};
 use crate::key_values::KeyValues;
 use crate::placement::NodeLoad;
-use crate::queues::ShareGroup;
+use crate::queues::{ShareGroup, ledger_name};
 use crate::quotas::{Entity, Rates};
 use crate::security::Security;
 
@@ -146,7 +145,7 @@ pub struct Image {
     pub share_groups: OrdMap<Arc<str>, Arc<ShareGroup>>,
     /// The settings of groups, by name. They outlast their groups.
     #[doc(hidden)]
-    pub group_configs: OrdMap<Arc<str>, Arc<GroupConfig>>,
+    pub group_configs: OrdMap<Arc<str>, Arc<BTreeMap<String, String>>>,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
     /// An index that detects colliding topic names, such as `a.b` and `a_b`, which would get the same metric names. The
@@ -447,6 +446,12 @@ impl Image {
     /// Returns all consumer groups in the order of their names.
     pub fn groups(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<StoredGroup>)> {
         self.groups.iter()
+    }
+
+    /// Returns the ledger of a topic. It exists while a share group consumes the topic.
+    #[doc(hidden)]
+    pub fn ledger_of(&self, topic: TopicId) -> Option<&Arc<Topic>> {
+        self.topic(&ledger_name(topic))
     }
 
     pub(crate) fn has_group(&self, name: &str) -> bool {

@@ -4,13 +4,9 @@
 //! topic's *ledger*, an internal topic that is created, grown, moved and deleted with the topic.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use highwater_shards::ids::{Revision, TopicId};
 use serde::{Deserialize, Serialize};
-
-use crate::command::ConfigChange;
-use crate::image::{Image, Topic};
 
 const LEDGER_PREFIX: &str = "__highwater_queues_";
 /// The longest name of a share group, or of a group with settings, in bytes.
@@ -18,16 +14,9 @@ pub const NAME_BYTES_MAX: usize = 1024;
 /// The most topics that one share group consumes.
 pub const TOPICS_MAX: usize = 1000;
 
-pub(crate) fn ledger_name(topic: TopicId) -> String {
+/// Returns the name of the ledger of a topic.
+pub fn ledger_name(topic: TopicId) -> String {
     format!("{LEDGER_PREFIX}{:032x}", topic.0)
-}
-
-impl Image {
-    /// Returns the ledger of a topic. It exists while a share group consumes the topic.
-    #[doc(hidden)]
-    pub fn ledger_of(&self, topic: TopicId) -> Option<&Arc<Topic>> {
-        self.topic(&ledger_name(topic))
-    }
 }
 
 /// Whether this is the name of a ledger.
@@ -70,40 +59,5 @@ impl Subscription {
     /// Estimates its memory in the metadata of a node.
     pub fn bytes(&self) -> usize {
         256 + 48 * self.set.len()
-    }
-}
-
-/// A change of one group.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct QueueChange {
-    /// The group's name.
-    pub group: String,
-    /// What happens to it.
-    pub edit: Edit,
-}
-
-/// The kinds of [`QueueChange`]. They are stored, so new ones go to the end.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Edit {
-    /// Makes it a share group, which consumes this topic if there is one.
-    Open(Option<TopicId>),
-    /// Like `Open`, and begins anew at these offsets, by partition.
-    Seek(TopicId, Vec<(u32, u64)>),
-    /// Drops its state in a topic.
-    Forget(TopicId),
-    /// Changes its settings. It need not exist, and can be of any kind.
-    Configure(Vec<ConfigChange>),
-}
-
-impl QueueChange {
-    /// Returns an upper bound of its size in the metadata log.
-    pub fn weight(&self) -> usize {
-        self.group.len()
-            + 32
-            + match &self.edit {
-                Edit::Seek(_, offsets) => 15 * offsets.len(),
-                Edit::Configure(all) => crate::command::changes(all),
-                Edit::Open(_) | Edit::Forget(_) => 0,
-            }
     }
 }

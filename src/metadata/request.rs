@@ -111,7 +111,7 @@ pub enum Request {
     Operation(NodeOperation),
     /// Changes share groups. Each change succeeds or fails by itself, and the reply is [`Reply::AlterConfigs`].
     #[doc(hidden)]
-    Queues(Vec<super::queues::QueueChange>),
+    Queues(Vec<super::command::QueueChange>),
 }
 
 /// An action that an operator can take on a node.

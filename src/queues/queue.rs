@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater_metadata::group_config::Reset;
 use highwater_shards::batch;
-use highwater_shards::mail::{Answer, Locate, Op, ReadOut};
+use highwater_shards::mail::{Answer, Locate, Op};
 use highwater_shards::time::Instant;
 
 use crate::letters::{Letters, Need};
@@ -50,6 +50,8 @@ pub(crate) struct Queue<C> {
     /// Those who wait for the status, and whether its read is under way.
     describers: Vec<C>,
     is_probing: bool,
+    /// An offset that was the start, and its timestamp. It saves reading a batch for each status.
+    oldest: Option<(u64, i64)>,
     sweep_at: Option<Instant>,
     /// What the desk has counted for it.
     pub counted_bytes: usize,
@@ -79,6 +81,7 @@ impl<C> Queue<C> {
             letters: Letters::default(),
             describers: Vec::new(),
             is_probing: false,
+            oldest: None,
             sweep_at: None,
             counted_bytes: 0,
         }
@@ -241,7 +244,10 @@ impl<C> Queue<C> {
                 self.is_probing = false;
                 // If retention has passed the start, the new one is read.
                 if read.is_some() || window.state.start() == before {
-                    let status = Reply::Status(Box::new(self.status(read, problem))).encode();
+                    let first = read.and_then(|read| batch::parse_header(read.records.first()?).ok());
+                    self.oldest =
+                        first.map(|header| (window.state.start(), header.timestamp_ms(0))).or(self.oldest);
+                    let status = Reply::Status(Box::new(self.status(problem))).encode();
                     out.extend(
                         self.describers.drain(..).map(|caller| Output::Respond(caller, status.clone())),
                     );
@@ -251,14 +257,18 @@ impl<C> Queue<C> {
         }
     }
 
-    fn status(&self, read: Option<ReadOut>, of_journal: Option<&String>) -> Status {
+    fn oldest_ms(&self) -> Option<i64> {
+        let start = self.window.state.start();
+        let shelved = self.reader.shelf.find(start);
+        let exact = shelved.map(|(batch, at)| batch.header.timestamp_ms(batch.record(at).timestamp_delta_ms));
+        exact.or(self.oldest.filter(|(offset, _)| *offset == start).map(|(_, ms)| ms))
+    }
+
+    fn status(&self, of_journal: Option<&String>) -> Status {
         let (window, state) = (&self.window, &self.window.state);
         let tried = state.slots().iter().filter(|(_, slot)| slot.attempts > 0 && slot.death.is_none());
         let deferred: u64 = state.deferred().values().map(|range| range.count).sum();
         let lag = state.slots().len() as u64 + deferred + self.reader.log.end.saturating_sub(state.next);
-        let first = read.and_then(|read| batch::parse_header(read.records.first()?).ok());
-        let shelved = self.reader.shelf.find(state.start());
-        let exact = shelved.map(|(batch, at)| batch.header.timestamp_ms(batch.record(at).timestamp_delta_ms));
         let full = (state.slots().len() >= SLOTS_MAX).then(|| {
             format!(
                 "{SLOTS_MAX} records wait for their key, their time or their dead letter, so it reads no more"
@@ -276,7 +286,7 @@ impl<C> Queue<C> {
                 .rev()
                 .map(|(offset, slot)| (*offset, slot.attempts))
                 .max_by_key(|(_, count)| *count),
-            oldest_ms: exact.or(first.map(|header| header.timestamp_ms(0))).filter(|_| lag > 0),
+            oldest_ms: self.oldest_ms().filter(|_| lag > 0),
             counts: window.counts,
             problem: of_journal.or(self.reader.problem.as_ref()).or(of_letters).cloned().or(full),
         }
@@ -336,6 +346,7 @@ impl<C> Queue<C> {
         is_wanted: bool,
         out: &mut Outputs<C>,
     ) -> bool {
+        let wants_record = !self.describers.is_empty() && self.oldest_ms().is_none();
         let Self { window, reader, terms, .. } = self;
         let (ticket, mut missing) = (Task::Letters.ticket(self.number), None);
         match self.letters.poll(cx, (window, reader), terms, (&self.name, topic, index)) {
@@ -354,8 +365,8 @@ impl<C> Queue<C> {
         let probe =
             (!self.describers.is_empty() && !std::mem::replace(&mut self.is_probing, true)).then(|| {
                 let mut op = reader::read(window.state.start(), false);
-                if let Op::Read { bytes_max, .. } = &mut op {
-                    *bytes_max = 1;
+                if let Op::Read { bytes_max, first_batch_whole, .. } = &mut op {
+                    (*bytes_max, *first_batch_whole) = (1, wants_record);
                 }
                 reader::isolated(op, &terms.settings)
             });

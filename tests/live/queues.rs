@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::cluster::highwater;
 use crate::node::{Home, http_get, wait_for};
 
-fn start(home: &Home, shards: u16) -> Engine {
+fn start(home: &Home, shards: u32) -> Engine {
     let mut config = Config::new(&home.data);
     (config.cores.shard_count, config.cores.pin) = (Some(shards), Some(false));
     (config.cluster.client_addr, config.admin.addr) = (home.client, Some(home.admin));

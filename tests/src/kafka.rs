@@ -99,6 +99,7 @@ impl Wire for KafkaWire {
                 unreachable!("these clients have no transactions")
             }
             Request::Store(_) => Reply::Store(Err(refusal())),
+            Request::Queues(changes) => Reply::AlterConfigs(vec![Err(refusal()); changes.len()]),
             Request::Group(request) => Reply::Group(request.refused(GroupError::NotCoordinator)),
         }
     }

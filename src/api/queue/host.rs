@@ -12,7 +12,7 @@ use crossbeam_queue::SegQueue;
 use highwater_queues::wire::{self, Call, Verb};
 use highwater_queues::{Context, Desk, Output, Place, Terms};
 use highwater_shards::front::{Act, Cx, Front};
-use highwater_shards::ids::{Map, PartitionId, PartitionIndex, ShardId, TopicId};
+use highwater_shards::ids::{Map, NodeId, PartitionId, PartitionIndex, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReplyTo, Token};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Answers, Gate};
@@ -88,6 +88,8 @@ impl Answers for Post {
 struct Seat {
     partition: PartitionId,
     ledger: TopicId,
+    /// The other node that the last operation on the ledger has gone to.
+    remote: Option<NodeId>,
     desk: Desk<ReplyTo>,
     /// When the shard's timer for this seat fires.
     wake: Option<Instant>,
@@ -222,9 +224,18 @@ impl Host {
             else {
                 continue;
             };
+            // A node that has lost the lead may never answer. Under a new number, the desk repeats what it has sent.
+            let leader = ledger.partition(partition.index).and_then(|state| state.leader);
+            let remote = self.numbers.get(&partition).and_then(|number| self.seats[number].remote);
+            if remote.is_some()
+                && remote != leader
+                && let Some(seat) = self.unseat(cx, partition)
+            {
+                self.seat(Box::new(Seat { remote: None, ..*seat }));
+            }
             let number = self.numbers.get(&partition).copied().unwrap_or_else(|| {
                 let desk = Desk::new(self.site().node, Arc::clone(&topic.name), partition.index.0);
-                self.seat(Box::new(Seat { partition, ledger: ledger.id, desk, wake: None }))
+                self.seat(Box::new(Seat { partition, ledger: ledger.id, remote: None, desk, wake: None }))
             });
             self.with(cx, number, |desk, context| desk.set_groups(context, view.revision, groups));
         }
@@ -279,12 +290,13 @@ impl Host {
                     cx.submit(cx.shard, seat.partition, token(number, ticket), op)
                 }
                 Output::Run(ticket, Place::Ledger, op) => {
-                    self.send(
-                        cx,
-                        PartitionId { topic: seat.ledger, ..seat.partition },
-                        token(number, ticket),
-                        op,
-                    );
+                    let to = PartitionId { topic: seat.ledger, ..seat.partition };
+                    seat.remote = cx
+                        .view
+                        .partition(to)
+                        .and_then(|state| state.leader)
+                        .filter(|node| *node != self.site().node);
+                    self.send(cx, to, token(number, ticket), op);
                 }
                 Output::Run(ticket, Place::Letters(to), op) => self.send(cx, to, token(number, ticket), op),
                 Output::NewProducer(ticket) => cx.ask(token(number, ticket), Request::NewProducerId),

@@ -23,7 +23,7 @@ use super::site::Site;
 use super::{Records, service};
 use crate::handle::{Error, ErrorKind, Pending, Result};
 use crate::kafka::messages::fetch::PartitionData;
-use crate::metadata::queues::{Edit, QueueChange};
+use crate::metadata::command::{Edit, QueueChange};
 use crate::metadata::request::{self, ConfigChange, ConfigOp, Request};
 
 const TAKE_BYTES: u32 = 8 << 20;

@@ -3,8 +3,8 @@
 //! This module runs on the control core and does no I/O.
 
 use super::*;
+use highwater_metadata::command::{Edit, QueueChange};
 use highwater_metadata::node_config;
-use highwater_metadata::queues::{Edit, QueueChange};
 use highwater_metadata::quotas::QuotaChange;
 use highwater_metadata::topic_config::{self, feature_level, feature_level_of_value};
 

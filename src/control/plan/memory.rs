@@ -3,8 +3,8 @@
 //! The node that gets a request checks it, and takes the other nodes to be of its own size. The check is no part of
 //! applying a command, which must have the same result on every node.
 
+use highwater_metadata::command::{Edit, QueueChange};
 use highwater_metadata::image::Image;
-use highwater_metadata::queues::{Edit, QueueChange};
 use highwater_metadata::request::ConfigResource;
 use highwater_metadata::request::{MorePartitions, NewTopic, Refusal, Request, Why};
 use highwater_metadata::security::SecurityChange;

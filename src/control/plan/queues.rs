@@ -1,6 +1,6 @@
 //! Plans changes to share groups and to the settings of groups. This module runs on the control core and does no I/O.
 
-use highwater_metadata::queues::{Edit, QueueChange};
+use highwater_metadata::command::{Edit, QueueChange};
 
 use super::*;
 

@@ -197,8 +197,9 @@ impl ShareFetch {
         }
     }
 
-    pub(super) fn wants_records_of(&self, session: u64) -> bool {
-        self.session == session && self.want.records > 0
+    /// Returns its session while it wants records.
+    pub fn wanting(&self) -> Option<u64> {
+        (self.want.records > 0).then_some(self.session)
     }
 
     pub fn on_answer(

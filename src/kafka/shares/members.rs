@@ -3,11 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use highwater_metadata::command::{Edit, QueueChange};
 use highwater_metadata::groups::request::{
     ConsumerHeartbeat, DescribedConsumers, GroupError, GroupReply, GroupRequest, LEAVE, MemberState,
 };
 use highwater_metadata::image::{FeatureLevel, Image};
-use highwater_metadata::queues::{Edit, NAME_BYTES_MAX, QueueChange, TOPICS_MAX};
+use highwater_metadata::queues::{NAME_BYTES_MAX, TOPICS_MAX};
 use highwater_metadata::request::{Reply, Request, Why};
 use highwater_shards::front::Cx;
 
@@ -64,9 +65,7 @@ pub(super) fn heartbeat(
     request: ShareGroupHeartbeatRequest,
     (peer, client_id): (SocketAddr, Option<&str>),
 ) -> Step<Waiting> {
-    if let Err((code, words)) = check(cx.view, &request) {
-        return refuse(kafka, header, code, words);
-    }
+    let checked = check(cx.view, &request);
     let mut beat = GroupRequest::ShareHeartbeat(Box::new(ConsumerHeartbeat {
         group: request.group_id.clone(),
         member: request.member_id,
@@ -79,6 +78,9 @@ pub(super) fn heartbeat(
     }));
     if let Err(error) = authorize(kafka, cx.view, header, &mut beat) {
         return refuse(kafka, header, error.into(), error);
+    }
+    if let Err((code, words)) = checked {
+        return refuse(kafka, header, code, words);
     }
     cx.ask(header.whole(), Request::Group(beat));
     Step::Wait(Waiting::Heartbeat(request.group_id))

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use highwater_metadata::command::{Edit, QueueChange};
 use highwater_metadata::groups::request::{DescribedConsumers, GroupError, GroupReply, GroupRequest};
 use highwater_metadata::image::{Image, Topic};
-use highwater_metadata::queues::{Edit, QueueChange};
 use highwater_metadata::request::{Reply, Request, Why};
 use highwater_queues::wire::{self, Call, Verb};
 use highwater_shards::front::Cx;

@@ -12,9 +12,8 @@ use highwater_shards::front::Cx;
 use highwater_shards::ids::{PartitionId, Revision};
 use highwater_shards::mail::{Answer, Op, Token};
 
-use super::ShareFetch;
 use crate::errors::ErrorCode;
-use crate::request::{Header, Kafka, NUMBER_MASK, Parts, share_watch};
+use crate::request::{Kafka, NUMBER_MASK, share_watch};
 
 const OPEN: i32 = 0;
 pub(super) const CLOSE: i32 = -1;
@@ -166,25 +165,23 @@ impl ShareSessions {
         self.watches.insert(watch, (number, id));
     }
 
-    /// Handles the end of a watch. Returns the response to `fetch`, if that is ready.
+    /// Handles the end of a watch. Returns whether a request is to go on: `wanting` is the session of one that waits.
     pub fn on_watch(
         &mut self,
-        kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        fetch: Option<(&Header, &mut ShareFetch)>,
+        wanting: Option<u64>,
         watch: u64,
-        answer: Answer,
-    ) -> Option<Parts> {
-        let (number, id) = self.watches.remove(&watch)?;
-        let session = self.all.get_mut(&number)?;
+        answer: &Answer,
+    ) -> bool {
+        let Some((number, id)) = self.watches.remove(&watch) else { return false };
+        let session = self.all.get_mut(&number).expect("a session's watches end with it");
         session
             .partitions
-            .insert(id, if super::replied(&answer).0 == Reply::Done { State::Woken } else { State::Resting });
-        let Some((header, fetch)) = fetch.filter(|(_, fetch)| fetch.wants_records_of(number)) else {
+            .insert(id, if super::replied(answer).0 == Reply::Done { State::Woken } else { State::Resting });
+        if wanting != Some(number) {
             session.pass(cx);
-            return None;
-        };
-        fetch.proceed(kafka, cx, header, self, false)
+        }
+        wanting == Some(number)
     }
 }
 

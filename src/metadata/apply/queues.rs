@@ -8,10 +8,10 @@ use std::sync::Arc;
 use highwater_shards::ids::{NodeId, TopicId};
 
 use super::{partition_ids, unknown};
-use crate::command::{ConfigChange, ConfigOp, NewReplicas, SetTopicConfig};
+use crate::command::{ConfigChange, ConfigOp, Edit, NewReplicas, QueueChange, SetTopicConfig};
 use crate::delta::Delta;
 use crate::image::{FeatureLevel, Image, PartitionState, Topic};
-use crate::queues::{Edit, NAME_BYTES_MAX, QueueChange, Subscription, TOPICS_MAX, ledger_name};
+use crate::queues::{NAME_BYTES_MAX, Subscription, TOPICS_MAX, ledger_name};
 use crate::request::{Refusal, Why};
 use crate::{group_config, topic_config};
 

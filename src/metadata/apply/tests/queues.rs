@@ -5,7 +5,6 @@ use highwater_shards::ids::{NodeId, PartitionIndex, Revision, TopicId};
 use crate::apply::Outcome;
 use crate::command::*;
 use crate::image::{FeatureLevel, Image, Incarnation};
-use crate::queues::{Edit, QueueChange};
 use crate::snapshot;
 
 const JOBS: TopicId = TopicId(1);
