@@ -23,7 +23,9 @@ const SHELF_BYTES: usize = if cfg!(test) { 4 << 10 } else { 8 << 20 };
 /// The slots of a queue while memory is tight.
 const SLOTS_TIGHT: usize = SLOTS_MAX / 64 + 1;
 /// A record gets a slot at most twice so long before its time.
-const AHEAD_MS: i64 = if cfg!(test) { 500 } else { 15_000 };
+const AHEAD_MS: i64 = if cfg!(test) { 1500 } else { 15_000 };
+/// The same while many records wait for their times. They must not fill the slots, so ranges are read more often.
+const CROWDED_AHEAD_MS: i64 = AHEAD_MS / 15;
 /// Deferred ranges are joined up to so many offsets.
 const RANGE_OFFSETS: u64 = if cfg!(test) { 16 } else { 4096 };
 
@@ -57,11 +59,6 @@ fn deliverable(read: ReadOut) -> Result<(VecDeque<(BatchHeader, Bytes)>, u64), S
 fn due_ms(record: &Record<'_>) -> i64 {
     let value = record.headers().filter(|(name, _)| *name == DELIVER_AT_HEADER.as_bytes()).last();
     value.and_then(|(_, value)| str::from_utf8(value?).ok()?.trim().parse().ok()).unwrap_or(0)
-}
-
-/// Records with a later time are deferred. It moves in steps, so that neighbouring ranges can be joined.
-fn horizon_ms(cx: Context) -> i64 {
-    (cx.wall_ms / AHEAD_MS + 2) * AHEAD_MS
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -151,7 +148,7 @@ impl Reader {
                 }
             }
             let Some(batch) = self.current.take() else { break };
-            let (first, mut range) = (window.state.next, fresh(cx));
+            let (first, mut range) = (window.state.next, fresh(cx, window));
             let end = scan(cx, window, settings, (&batch, first..u64::MAX), None, &mut range).0;
             window.state.next = first.max(end);
             defer(window, first, Deferred { end, ..range });
@@ -233,7 +230,7 @@ impl Reader {
         window.drop_gone(from..end, |offset| self.shelf.find(offset).is_none());
         self.gone.extend(window.dying.range(from..end).filter(|offset| self.shelf.find(**offset).is_none()));
         if let (Lookup::Deferred(_), Some(&old)) = (lookup, window.state.deferred().get(&from)) {
-            let (mut new, mut end, mut seen) = (fresh(cx), end.min(old.end), 0);
+            let (mut new, mut end, mut seen) = (fresh(cx, window), end.min(old.end), 0);
             new.horizon_ms = new.horizon_ms.max(old.horizon_ms);
             for batch in &batches {
                 let (reached, count) =
@@ -272,7 +269,7 @@ impl Reader {
                     window.truncate(window.state.next.min(self.log.end));
                     self.clear();
                 }
-                self.rests_until = if was_behind { cx.now } else { cx.now + BACKOFF };
+                self.rests_until = cx.now + BACKOFF;
             }
             Err(read) => self.fail(cx, read.error.to_string()),
         }
@@ -298,8 +295,10 @@ impl Reader {
     }
 }
 
-fn fresh(cx: Context) -> Deferred {
-    Deferred { end: 0, horizon_ms: horizon_ms(cx), earliest_ms: i64::MAX, count: 0 }
+/// Returns an empty range. Its horizon moves in steps, so that neighbouring ranges can be joined.
+fn fresh(cx: Context, window: &Window) -> Deferred {
+    let step = if cx.is_tight || window.resting() >= SLOTS_MAX / 8 { CROWDED_AHEAD_MS } else { AHEAD_MS };
+    Deferred { end: 0, horizon_ms: (cx.wall_ms / step + 2) * step, earliest_ms: i64::MAX, count: 0 }
 }
 
 /// Admits the records of a batch within `offsets` while there is room, or counts them in `range`. With `after_ms`, it

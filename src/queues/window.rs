@@ -74,6 +74,10 @@ impl Window {
         self.holdings.get(&worker).copied().unwrap_or(0)
     }
 
+    pub fn resting(&self) -> usize {
+        self.resting.len()
+    }
+
     pub fn delayed(&self) -> u64 {
         self.resting.len() as u64 + self.state.deferred().values().map(|range| range.count).sum::<u64>()
     }

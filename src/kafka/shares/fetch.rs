@@ -21,7 +21,7 @@ use crate::messages::shares::*;
 use crate::request::{Header, Kafka, Parts, Step};
 use crate::route::{Brokers, route};
 use crate::security::{Operation, Resource};
-use crate::wire::{DecodeError, Reader, Wire};
+use crate::wire::{DecodeError, ELEMENTS_MAX, Reader, Wire};
 
 /// A partition whose leader does not serve it yet is asked again after this time.
 const REST: Duration = Duration::from_millis(10);
@@ -54,6 +54,8 @@ fn verdicts(batches: &[AcknowledgementBatch], may_renew: bool) -> Option<Vec<Ver
     for batch in batches {
         let (first, last) = (u64::try_from(batch.first_offset).ok()?, u64::try_from(batch.last_offset).ok()?);
         let (types, count) = (&batch.acknowledge_types, last.checked_sub(first)? + 1);
+        // Nobody holds that many locks.
+        (all.len() + types.len() <= ELEMENTS_MAX).then_some(())?;
         (first >= from && (types.len() == 1 || types.len() as u64 == count)).then_some(())?;
         for (offset, kind) in (first..).zip(types) {
             let kind = *KINDS.get(usize::from(*kind)).filter(|kind| may_renew || **kind != Kind::Renew)?;

@@ -26,6 +26,9 @@ use super::request::{Header, Kafka, Parts, Step};
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 
+/// A decoded call takes several times this.
+const CALL_BYTES_MAX: usize = 1 << 20;
+
 /// A request that waits for the coordinator, the metadata log or leaders.
 #[derive(Debug)]
 pub(super) enum Waiting {
@@ -104,7 +107,8 @@ pub(super) fn admit(
     bytes: Bytes,
 ) -> Result<((ShardId, PartitionId), Op), ErrorCode> {
     kafka.authorize(image, header, Operation::Read, Resource::Topic(&topic.name))?;
-    let call = Call::decode(&bytes).filter(|_| header.v.flexible).ok_or(ErrorCode::InvalidRecord)?;
+    let is_readable = header.v.flexible && bytes.len() <= CALL_BYTES_MAX;
+    let call = is_readable.then(|| Call::decode(&bytes)).flatten().ok_or(ErrorCode::InvalidRecord)?;
     kafka.authorize(image, header, Operation::Read, Resource::Group(call.group))?;
     if header.conn.listener() != ConnId::NODES && !matches!(call.verb, Verb::Revive(_)) {
         return Err(ErrorCode::InvalidRecord);

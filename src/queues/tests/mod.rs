@@ -133,6 +133,15 @@ fn any_number_of_delayed_records_holds_up_no_other_and_survives_an_election() {
 }
 
 #[test]
+fn records_that_are_due_soon_do_not_fill_the_slots() {
+    let (mut world, count) = (world(&[TIMED], 0), 2 * SLOTS_MAX as u64);
+    let due_ms = world.wall_ms() + 1400;
+    (0..count / 8).for_each(|_| world.logs.produce([(None, Some(due_ms)); 8], false));
+    world.logs.produce([(None, None)], false);
+    assert_eq!(world.take(1, 10), [run(count, count, 1)]);
+}
+
+#[test]
 fn a_record_holds_back_its_key_and_no_other() {
     let mut world = world(&[ORDERED], 0);
     world.logs.produce([Some(1), Some(1), Some(2), None, None].map(|key| (key, None)), false);

@@ -5,6 +5,7 @@ mod catching_up;
 mod cluster;
 mod comparing;
 mod elections;
+mod handoffs;
 mod harm;
 mod in_sync;
 mod lookups;
