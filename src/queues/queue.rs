@@ -53,6 +53,11 @@ pub(crate) struct Queue<C> {
     /// An offset that was the start, and its timestamp. It saves reading a batch for each status.
     oldest: Option<(u64, i64)>,
     sweep_at: Option<Instant>,
+    /// While ready records are read again, the last of them and when that began. Records that come due wait for the next
+    /// round, or else those at low offsets would take all reads, a few at a time.
+    round: Option<(u64, Instant)>,
+    /// Rounds take at most a third of the time.
+    next_round: Instant,
     /// What the desk has counted for it.
     pub counted_bytes: usize,
 }
@@ -83,6 +88,8 @@ impl<C> Queue<C> {
             is_probing: false,
             oldest: None,
             sweep_at: None,
+            round: None,
+            next_round: Instant::ZERO,
             counted_bytes: 0,
         }
     }
@@ -315,8 +322,14 @@ impl<C> Queue<C> {
             let workers = self.workers.sweep(cx.now, &self.window, false, end);
             self.sweep_at = locks.into_iter().chain(workers).min().map(|at| at.max(cx.now + SWEEP_MIN));
         }
-        let due_ms = self.window.wake(cx).into_iter().chain(self.window.next_deferred().map(|(ms, _)| ms));
         let is_wanted = !self.workers.is_empty();
+        let is_over = |end: u64| !is_wanted || self.window.ready.first().is_none_or(|first| *first > end);
+        if let Some((_, began)) = self.round.take_if(|(end, _)| is_over(*end)) {
+            self.next_round = cx.now + CLOCK_MAX.min(2 * cx.now.since(began));
+        }
+        let resting_ms =
+            (self.round.is_none() && cx.now >= self.next_round).then(|| self.window.wake(cx)).flatten();
+        let due_ms = resting_ms.into_iter().chain(self.window.next_deferred().map(|(ms, _)| ms));
         let wait = |due_ms: i64| CLOCK_MAX.min(Duration::from_millis(due_ms.abs_diff(cx.wall_ms)));
         let due = due_ms
             .filter(|due_ms| is_wanted && *due_ms > cx.wall_ms)
@@ -330,7 +343,7 @@ impl<C> Queue<C> {
                 Err(again) => woken = Some(again),
             }
         }
-        let resting = [self.reader.rests_until, self.letters.rests_until].map(rests);
+        let resting = [self.reader.rests_until, self.letters.rests_until, self.next_round].map(rests);
         [self.sweep_at, due, woken.flatten(), has_more.then_some(cx.now)]
             .into_iter()
             .chain(resting)
@@ -359,6 +372,7 @@ impl<C> Queue<C> {
         let has_more = is_wanted && reader.admit(cx, window, &terms.settings);
         let unshelved =
             window.ready.first().filter(|offset| is_wanted && reader.shelf.find(**offset).is_none());
+        self.round = self.round.or(unshelved.and(window.ready.last()).map(|last| (*last, cx.now)));
         let lookup =
             reader.poll_lookup(cx, window, &terms.settings, (missing.or(unshelved.copied()), is_wanted));
         let tail = is_wanted.then(|| reader.poll_tail(cx, window, &terms.settings)).flatten();

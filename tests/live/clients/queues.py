@@ -30,6 +30,7 @@ from mayhem_clients import BRIEF, PLAIN, TABLE, Writer, entry, partitions_of
 from mayhem_faults import Faults, hand_off, is_moving
 from queues_checks import (
     DELIVERIES_MAX,
+    LOCK_MS,
     History,
     Job,
     Notes,
@@ -46,7 +47,7 @@ KEYS = 23
 DEAD = "dlq.jobs"
 LEDGERS = "__highwater_queues_"
 SETTINGS = {
-    "share.record.lock.duration.ms": 2000,
+    "share.record.lock.duration.ms": LOCK_MS,
     "share.heartbeat.interval.ms": 500,
     "share.session.timeout.ms": 4000,
     "share.delivery.count.limit": DELIVERIES_MAX,

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 DELIVERIES_MAX = 4
+LOCK_MS = 2000
 
 
 class Job(NamedTuple):
@@ -83,8 +84,12 @@ def check_job(job: Job, deliveries: list[Delivery], letters: int, changed: Chang
     def require(holds: bool, what: str) -> None:
         assert holds, "\n  ".join(map(str, [f"{job} {what}:", *sorted(deliveries, key=lambda each: each.ended)]))
 
+    def is_own(each: Delivery) -> bool:
+        """As in Kafka, a late answer is confirmed too if the record and all before it are finished by then."""
+        return each.confirmed - each.since < LOCK_MS / 1000 and not changed(job, each.since, each.confirmed)
+
     require(letters <= 1, f"has {letters} dead letters")
-    require(not (letters and is_confirmed(deliveries, "ACCEPT")), "was accepted and has a dead letter")
+    require(not (letters and is_confirmed(list(filter(is_own, deliveries)), "ACCEPT")), "was accepted and has a dead letter")
     require(all(1 <= each.count <= DELIVERIES_MAX for each in deliveries), "exceeds the delivery limit")
     for one, other in itertools.permutations(deliveries, 2):
         is_one_leader = not changed(job, min(one.since, other.since), max(one.ended, other.ended))
@@ -93,7 +98,7 @@ def check_job(job: Job, deliveries: list[Delivery], letters: int, changed: Chang
             require(other.since < one.confirmed, "was delivered after it was finished")
             # A worker whose lock has expired may have acquired the record again before it answers.
             held = max(each.count for each in deliveries if each.worker == one.worker)
-            require(not (is_one_leader and other.count > held), "was locked by two workers")
+            require(not (is_one_leader and is_own(one) and other.count > held), "was locked by two workers")
 
 
 def finished_after(deliveries: list[Delivery], has_letter: bool) -> float:
