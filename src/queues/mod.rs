@@ -7,6 +7,7 @@
 //! |---|---|
 //! | A confirmed acceptance is final. | It is confirmed once it is in the ledger, a log with one writer at a time (`journal`). |
 //! | A deposed leader delivers nothing that its successor has finished. | It delivers only shortly after a write to the ledger, and a successor waits that long. |
+//! | A deposed leader does not take its shorter log for a loss of records. | A state names the highest leader epoch that has stored it. |
 //! | The limit of deliveries and the order by key survive elections. | A record returns, or lets its key go on, only after that was written (`window`). |
 //! | A dead letter is written once. | Its producer and sequence are in the ledger before it is sent (`letters`). |
 //!
@@ -61,6 +62,8 @@ pub struct Context {
 pub struct Terms {
     /// Where it begins.
     pub origin: Origin,
+    /// The epoch in which this node leads the partition.
+    pub leader_epoch: u32,
     /// Its settings.
     pub settings: ShareSettings,
     /// The partition that takes its dead letters, or why none does. `None` if it wants none.

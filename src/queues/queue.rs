@@ -305,6 +305,9 @@ impl<C> Queue<C> {
 
     /// Begins what is due, and returns when more will be. `at` is the topic and the partition.
     pub fn drive(&mut self, cx: Context, at: (&str, u32), out: &mut Outputs<C>) -> Option<Instant> {
+        let stored = &mut self.window.state.leader_epoch;
+        *stored = self.terms.leader_epoch.max(*stored);
+        self.window.is_outranked = *stored > self.terms.leader_epoch;
         let rests = |until: Instant| (until > cx.now).then_some(until);
         if let Stage::Unplaced(locate) = self.stage
             && cx.now >= self.reader.rests_until

@@ -265,7 +265,11 @@ impl Reader {
             Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) }) => {
                 let was_behind = window.state.start() < ends.log_start.0;
                 self.log = ends.log_start.0..ends.high_watermark.0;
-                if !was_behind && window.state.next.max(self.read_end) > self.log.end {
+                let is_beyond = !was_behind && window.state.next.max(self.read_end) > self.log.end;
+                if is_beyond && window.is_outranked {
+                    let words = "it is ahead of this leader's log; after a restore, use `highwater group reset-offsets`";
+                    self.problem = Some(words.into());
+                } else if is_beyond {
                     window.truncate(window.state.next.min(self.log.end));
                     self.clear();
                 }

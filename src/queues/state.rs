@@ -53,6 +53,8 @@ pub(crate) struct State {
     pub origin: u64,
     /// The first offset that was not read. All slots and ranges lie below it.
     pub next: u64,
+    /// The highest epoch of a leader that has stored it.
+    pub leader_epoch: u32,
     slots: BTreeMap<u64, Slot>,
     deferred: BTreeMap<u64, Deferred>,
     pub outbox: Outbox,
@@ -72,6 +74,7 @@ pub(crate) struct Change {
     slots: Vec<(u64, u64, Option<Slot>)>,
     deferred: Vec<(u64, Option<Deferred>)>,
     outbox: Outbox,
+    leader_epoch: u32,
 }
 
 impl State {
@@ -133,7 +136,15 @@ impl State {
         }
         let deferred = ranges.into_iter().map(|first| (first, self.deferred.get(&first).copied())).collect();
         let (origin, next, outbox) = (self.origin, self.next, self.outbox.clone());
-        Change { origin, is_whole: from.is_none(), next, slots, deferred, outbox }
+        Change {
+            origin,
+            is_whole: from.is_none(),
+            next,
+            slots,
+            deferred,
+            outbox,
+            leader_epoch: self.leader_epoch,
+        }
     }
 
     pub fn apply(&mut self, change: Change) {
@@ -141,7 +152,7 @@ impl State {
             *self = Self::default();
         }
         (self.origin, self.next, self.outbox) = (change.origin, change.next, change.outbox);
-        self.taken = Some(self.next);
+        (self.taken, self.leader_epoch) = (Some(self.next), change.leader_epoch);
         let mut end = 0;
         for (gap, len, slot) in change.slots {
             (end + gap..end + gap + len).for_each(|offset| _ = set(&mut self.slots, offset, slot));

@@ -49,6 +49,8 @@ pub(crate) struct Window {
     writing: Vec<Then>,
     /// Whether something waits for the next write. Slots of records that were only read do not.
     pub wants_write: bool,
+    /// Whether a later leader has stored the state. This node's log may then be the shorter one.
+    pub is_outranked: bool,
     pub counts: Counts,
 }
 

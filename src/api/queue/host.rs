@@ -195,6 +195,7 @@ impl Host {
                             settings.dead_letters.as_ref().map(|name| letters_to(view, name, index));
                         let terms = Terms {
                             origin: subscription.origin(index),
+                            leader_epoch: state.leader_epoch.0,
                             settings: settings.clone(),
                             letters_to,
                         };

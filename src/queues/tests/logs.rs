@@ -59,6 +59,7 @@ pub fn unpack(bytes: &[u8]) -> Batch {
 
 fn read(log: &BTreeMap<u64, Bytes>, (start, end): (u64, u64), op: &Op) -> Result<ReadOut, ReadError> {
     let Op::Read { offset: Offset(offset), bytes_max, watch_below_bytes, .. } = *op else { panic!("{op:?}") };
+    let start = start.min(end);
     let (log_start, high_watermark) = (Offset(start), Offset(end));
     if !(start..=end).contains(&offset) {
         return Err(ReadError {
@@ -69,7 +70,7 @@ fn read(log: &BTreeMap<u64, Bytes>, (start, end): (u64, u64), op: &Op) -> Result
     let first =
         log.range(..=offset).next_back().filter(|(_, bytes)| unpack(bytes).offsets().contains(&offset));
     let (mut records, mut bytes) = (Vec::new(), 0);
-    for batch in log.range(first.map_or(offset, |(base, _)| *base)..).map(|(_, batch)| batch) {
+    for batch in log.range(first.map_or(offset, |(base, _)| *base)..end).map(|(_, batch)| batch) {
         bytes += batch.len();
         if bytes > bytes_max as usize && !records.is_empty() {
             break;

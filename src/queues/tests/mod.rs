@@ -181,9 +181,9 @@ fn a_ledger_of_format_1_is_read() {
     let mut world = World::new(1, &[]);
     world.logs.produce([(None, None); 4], false);
     // A claim, and a snapshot in which offset 2 of 3 was delivered twice.
-    let write = [1, 1, 1, b'g', 1, 1, 1, 3, 1, 2, 1, 1, 2, 0, 0, 0, 0, 0, 0, 0];
+    let write = [1, 1, 1, b'g', 1, 1, 1, 3, 1, 2, 1, 1, 2, 0, 0, 0, 0, 0, 0, 0, 0];
     world.logs.append_to_ledger(&[0]);
-    world.logs.append_to_ledger(&[&[1, 0, 1, 7, 1, 1, 20], &write[..]].concat());
+    world.logs.append_to_ledger(&[&[1, 0, 1, 7, 1, 1, 21], &write[..]].concat());
     world.checker.forget(0);
     assert_eq!(world.take(1, 1), [run(2, 2, 3)]);
     assert_eq!(world.take(1, 9), [run(3, 3, 1)]);

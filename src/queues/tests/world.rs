@@ -46,6 +46,8 @@ struct Seat {
     wake: Option<Instant>,
     /// The number of claims after its own last one.
     claims: u64,
+    /// Where its log ends, once another node leads.
+    end: Option<u64>,
 }
 
 enum Event {
@@ -95,7 +97,12 @@ impl World {
             faults: Faults::None,
             seed,
             random: Xoshiro256PlusPlus::seed_from_u64(seed),
-            terms: Terms { origin: Origin { revision: Revision(1), offset: None }, settings, letters_to },
+            terms: Terms {
+                origin: Origin { revision: Revision(1), offset: None },
+                leader_epoch: 0,
+                settings,
+                letters_to,
+            },
             events: BTreeMap::new(),
             last: 0,
             seats: BTreeMap::new(),
@@ -136,13 +143,15 @@ impl World {
     pub fn elect(&mut self) {
         let lingers = if self.strikes(2) { self.below(1500) } else { 0 };
         self.after(MS * lingers as u32, Event::Depose(self.leader));
+        self.seats.entry(self.leader).and_modify(|seat| seat.end = Some(self.logs.end));
         self.leader += 1 + self.below(3);
+        self.terms.leader_epoch += 1;
         // A node has one desk for a partition.
         for seat in Vec::from_iter(self.seats.keys().copied().filter(|seat| seat % 3 == self.leader % 3)) {
             self.handle(Event::Depose(seat));
         }
         let desk = Desk::new(NodeId(self.leader as u32 % 3), "t".into(), 0);
-        self.seats.insert(self.leader, Seat { desk, stay: 0, wake: None, claims: 0 });
+        self.seats.insert(self.leader, Seat { desk, stay: 0, wake: None, claims: 0, end: None });
         // A second group without workers shares the ledger.
         let groups = ["g", "idle"].map(|name| (name.to_owned(), self.terms.clone()));
         self.with(self.leader, |desk, cx| desk.set_groups(cx, Revision(1), groups.into()));
@@ -225,7 +234,10 @@ impl World {
             }
             Event::Reply(asked, reply) => self.on_reply(asked, Reply::decode(&reply).0),
             Event::Run(to, place, op, has_failed) => {
+                let own = self.seats.get(&to.0).and_then(|seat| seat.end).unwrap_or(self.logs.end);
+                let end = std::mem::replace(&mut self.logs.end, own);
                 let (claims, answer) = (self.logs.claims, self.logs.run(place, &op));
+                self.logs.end = end;
                 if let Some(seat) = self
                     .seats
                     .get_mut(&to.0)
