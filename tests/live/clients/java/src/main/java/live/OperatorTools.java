@@ -104,7 +104,9 @@ record OperatorTools(CommandLine line, Cluster cluster) {
     private void describe() throws Exception {
         run(MetadataQuorumCommand::main, "describe --status").shows("ClusterId:", cluster.admin.describeCluster().clusterId().get());
         run(MetadataQuorumCommand::main, "describe --replication").shows("Leader");
-        run(FeatureCommand::main, "upgrade --feature highwater.version=5").shows("was upgraded to 5");
+        // Other checks raise the level meanwhile, so only the highest one is sure not to be a step back.
+        var highest = run(FeatureCommand::main, "describe").text().replaceAll("(?s).*highwater\\.version.*?SupportedMaxVersion: (\\d+).*", "$1");
+        run(FeatureCommand::main, "upgrade --feature highwater.version=" + highest).shows("was upgraded to " + highest);
         run(FeatureCommand::main, "describe").shows("FinalizedVersionLevel: 4.1-IV1");
         same(line.run(FeatureCommand::main, "downgrade", "--feature", "highwater.version=1").status(), 1, "exit status");
         line.succeed(BrokerApiVersionsCommand::main).shows("DescribeLogDirs(35): 1 to 4");
