@@ -15,6 +15,7 @@ use crate::handoff::Packed;
 use crate::ids::{ConnId, NodeId, PartitionId, ShardId, TopicId};
 use crate::mail::{Answer, Op, PartitionError, ReplyTo, Token};
 use crate::stats::{FrontStats, LoginStats};
+use crate::tier::Tiered;
 use crate::time::Instant;
 
 /// Replication throttles, keyed by partition and follower node. They apply to followers outside the ISR.
@@ -224,6 +225,18 @@ pub trait Front: Sized + 'static {
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn local_shard(view: &Self::View, partition: PartitionId) -> Option<ShardId> {
         None
+    }
+
+    /// Returns what of a partition is in a bucket, or `None` if its topic is not tiered.
+    #[doc(hidden)]
+    fn tiered(_: &Self::View, _: PartitionId) -> Option<Tiered> {
+        None
+    }
+
+    /// Returns the partitions for which [`Self::tiered`] has changed without a new assignment.
+    #[doc(hidden)]
+    fn histories_changed(_old: &Self::View, _new: &Self::View) -> Vec<PartitionId> {
+        Vec::new()
     }
 
     /// Returns how far the timestamps of produced records may be ahead of this node's clock, in ms. Records beyond that

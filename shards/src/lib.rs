@@ -40,6 +40,8 @@ pub mod shard;
 pub mod stats;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod stream;
+#[doc(hidden)]
+pub mod tier;
 pub mod time;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod transaction;

@@ -134,6 +134,9 @@ pub enum Op {
     /// Passes a request to the service that runs on the partition.
     #[doc(hidden)]
     Call(Bytes),
+    /// Concerns the records in a bucket.
+    #[doc(hidden)]
+    Tier(Box<crate::tier::Order>),
 }
 
 /// What [`Op::Locate`] looks for in the log.
@@ -170,6 +173,9 @@ pub enum Answer {
     /// The response to [`Op::Call`].
     #[doc(hidden)]
     Called(Result<Bytes, PartitionError>),
+    /// A message for the thread that reaches the bucket.
+    #[doc(hidden)]
+    Tier(Box<crate::tier::Notice>),
 }
 
 impl Answer {
@@ -181,7 +187,7 @@ impl Answer {
             Op::DescribeProducers => Self::Producers(Err(error)),
             Op::Call(_) => Self::Called(Err(error)),
             Op::Read { .. } => Self::Read(Err(error.into())),
-            Op::Locate { .. } => Self::Located(Err(error)),
+            Op::Locate { .. } | Op::Tier(_) => Self::Located(Err(error)),
             Op::EpochEnd { .. } => Self::EpochEnd(Err(error)),
             Op::DeleteRecords { .. } => Self::Deleted(Err(error)),
             Op::Unwatch => unreachable!("an unwatch is not answered"),

@@ -542,7 +542,7 @@ impl Consumer {
                 if lane.on_damage(error) {
                     let why = match error {
                         PartitionError::Damaged { .. } => error.to_string(),
-                        _ => "records cannot be read from the disk; `highwater cluster status` shows which"
+                        _ => "records cannot be read from the disk or the bucket; `highwater top` shows why"
                             .into(),
                     };
                     let words = format!("{}/{partition}: {why}", self.topic);

@@ -119,7 +119,7 @@ pub enum Command {
     /// Back up a stopped node or the metadata of a running cluster
     #[command(subcommand, after_help = backup::HELP)]
     Backup(BackupCommand),
-    /// Restore a node or the metadata from a backup
+    /// Restore a node or the metadata from a backup, or a cluster from its bucket
     #[command(subcommand, after_help = backup::HELP)]
     Restore(RestoreCommand),
     /// Inspect the log's files on disk, or have the running nodes check and repair them

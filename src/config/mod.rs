@@ -31,6 +31,7 @@ mod peers;
 mod reference;
 #[cfg(feature = "cli")]
 pub(crate) mod reload;
+mod remote;
 mod render;
 mod secret;
 mod shape;
@@ -69,9 +70,12 @@ pub use listeners::{ClientAuth, Listener, Tls, TlsFiles};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use memory::Memory;
 pub use peers::{Congestion, Encryption, PeerSecurity, Quic, Tcp, Transport};
+pub use remote::Remote;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use render::{render_effective, render_reference};
 pub use secret::Secret;
+#[cfg(feature = "remote")]
+pub(crate) use secret::read_text;
 #[cfg(feature = "node")]
 pub(crate) use secret::stray_characters;
 #[cfg_attr(not(internals), doc(hidden))]
@@ -426,6 +430,8 @@ pub struct Storage {
     pub open_files_max: u32,
     /// Limit on compaction's reads and writes, in bytes per second. This is the total for all shards.
     pub compaction_bytes_per_second: u64,
+    /// The bucket of tiered topics.
+    pub remote: Remote,
 }
 
 /// The `kafka` section: routing and limits for Kafka clients.
@@ -597,6 +603,7 @@ impl Default for Config {
                 compaction_bytes_per_second: 64 << 20,
                 burst_bytes: None,
                 disk_window_bytes: None,
+                remote: Remote::default(),
             },
             kafka: Kafka {
                 listeners: Vec::new(),

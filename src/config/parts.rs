@@ -175,6 +175,7 @@ impl Config {
         let mut defaults = TopicDefaults::default();
         defaults.partitions = own.partitions;
         defaults.replication_factor = u16::try_from(own.replication_factor).unwrap_or(u16::MAX);
+        defaults.has_bucket = self.storage.remote.url.is_some();
         defaults.batch_bytes_limit = self.storage.batch_bytes_max();
         let millis = |time: Duration| time.as_millis().to_string();
         let unbounded = || "-1".to_owned();

@@ -64,6 +64,14 @@ pub fn read_password(path: &Path) -> Result<Zeroizing<String>, String> {
     }
 }
 
+/// Reads a text file of at most `limit` bytes that holds secrets.
+#[cfg(feature = "remote")]
+pub(crate) fn read_text(path: &Path, limit: usize) -> Result<Zeroizing<String>, String> {
+    let bytes = read_start(path, limit + 1)?;
+    let text = decode(&bytes).map(Zeroizing::new).ok().filter(|_| bytes.len() <= limit);
+    text.ok_or_else(|| format!("{} must hold text of at most {limit} bytes", path.display()))
+}
+
 /// Describes what an editor or a shell has probably added to a secret or a password. It cannot be taken away, because
 /// other nodes and stored credentials have it too.
 #[cfg(feature = "node")]

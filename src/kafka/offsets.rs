@@ -3,8 +3,10 @@
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 
+use highwater_metadata::topic_config::is_tiered;
 use highwater_shards::ids::{LeaderEpoch, Offset};
 use highwater_shards::mail::{Answer, Locate, Op, PartitionError};
+use highwater_shards::tier::Order;
 
 use super::errors::ErrorCode;
 use super::gather::{Gather, Place};
@@ -28,7 +30,7 @@ mod place {
     pub const LARGEST_TIMESTAMP: i64 = -3;
     /// The local log start offset (KIP-405). It equals the log start offset, because all records are local.
     pub const EARLIEST_LOCAL: i64 = -4;
-    /// Requests the last offset in tiered storage. No such offset exists, because tiered storage is not supported.
+    /// Requests the last offset in tiered storage.
     pub const LATEST_TIERED: i64 = -5;
 }
 
@@ -63,6 +65,10 @@ impl Gather for ListOffsetsRequest {
     fn question(&self, at: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
         let current_epoch = LeaderEpoch::from_wire(asked.current_leader_epoch);
         let at = match asked.timestamp {
+            place::EARLIEST_LOCAL | place::LATEST_TIERED if is_tiered(&at.topic.config) => {
+                let is_local = asked.timestamp == place::EARLIEST_LOCAL;
+                return Ok(Some(Op::Tier(Box::new(Order::Border { current_epoch, is_local }))));
+            }
             place::LATEST => Locate::Latest,
             place::EARLIEST | place::EARLIEST_LOCAL => Locate::Earliest,
             place::LARGEST_TIMESTAMP => Locate::LargestTimestamp,

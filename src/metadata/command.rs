@@ -204,6 +204,8 @@ pub enum Command {
     HandOver(Vec<Handover>),
     /// Changes a share group, or the settings of any group. Needs [`FeatureLevel::QUEUES`].
     Queue(QueueChange),
+    /// Changes what the cluster has in its bucket. Needs [`FeatureLevel::TIERS`].
+    Tier(crate::tiers::Change),
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -453,6 +455,7 @@ impl Command {
             Self::AlterQuotas(all) => all.iter().map(QuotaChange::weight).sum(),
             Self::Store(op) => op.weight(),
             Self::Queue(change) => change.weight(),
+            Self::Tier(change) => change.weight(),
             Self::HandOver(all) => HANDOVER_WEIGHT * all.len(),
             Self::Security(change) => change.weight(),
             Self::SetListeners { listeners, .. } => {

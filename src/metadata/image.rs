@@ -88,8 +88,10 @@ impl FeatureLevel {
     pub const QUORUM: Self = Self(7);
     /// At this level and above, the metadata log may hold share groups and the settings of groups.
     pub const QUEUES: Self = Self(8);
+    /// At this level and above, topics may keep their history in a bucket.
+    pub const TIERS: Self = Self(9);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(8);
+    pub const HIGHEST: Self = Self(9);
 }
 
 impl Default for FeatureLevel {
@@ -146,6 +148,9 @@ pub struct Image {
     /// The settings of groups, by name. They outlast their groups.
     #[doc(hidden)]
     pub group_configs: OrdMap<Arc<str>, Arc<BTreeMap<String, String>>>,
+    /// What is in the bucket.
+    #[doc(hidden)]
+    pub tiers: crate::tiers::Tiers,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
     /// An index that detects colliding topic names, such as `a.b` and `a_b`, which would get the same metric names. The

@@ -44,6 +44,8 @@ pub mod services;
 pub mod slots;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod snapshot;
+#[doc(hidden)]
+pub mod tiers;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod topic_config;
 #[cfg_attr(not(internals), doc(hidden))]

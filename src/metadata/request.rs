@@ -112,6 +112,9 @@ pub enum Request {
     /// Changes share groups. Each change succeeds or fails by itself, and the reply is [`Reply::AlterConfigs`].
     #[doc(hidden)]
     Queues(Vec<super::command::QueueChange>),
+    /// Changes what the cluster has in its bucket. The reply is [`Reply::Store`].
+    #[doc(hidden)]
+    Tier(crate::tiers::Change),
 }
 
 /// An action that an operator can take on a node.

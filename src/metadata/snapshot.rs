@@ -25,8 +25,11 @@ use super::listeners::Advertised;
 use super::queues::ShareGroup;
 use super::quotas::{Entity, Rates};
 use super::security::Security;
+use super::tiers::Tiers;
 
-const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 8 };
+const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 9 };
+/// The snapshot schema used while the feature level is below [`FeatureLevel::TIERS`]. It lacks [`Tiers`].
+const WITHOUT_TIERS: Schema = Schema { schema: 8, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::QUEUES`]. It lacks [`Queues`].
 const WITHOUT_QUEUES: Schema = Schema { schema: 7, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::QUORUM`]. It lacks [`Assured`].
@@ -215,12 +218,15 @@ pub fn encode(image: &Image) -> Vec<u8> {
     }
     let queues: Queues =
         (Vec::from_iter(image.share_groups.clone()), Vec::from_iter(image.group_configs.clone()));
-    envelope::seal(SNAPSHOT, &(rest, level_5, assured, queues))
+    if image.feature_level < FeatureLevel::TIERS {
+        return envelope::seal(WITHOUT_TIERS, &(rest, level_5, assured, queues));
+    }
+    envelope::seal(SNAPSHOT, &((rest, level_5, assured, queues), &image.tiers))
 }
 
-/// Decodes a snapshot of any schema version. Fields that an older version lacks are left empty.
-fn open(bytes: &[u8]) -> Result<(WithStore, Level5, Assured, Queues), EnvelopeError> {
-    let older = match envelope::open(SNAPSHOT, bytes) {
+/// Decodes a snapshot of schema 8 or older. Fields that an older version lacks are left empty.
+fn open_without_tiers(bytes: &[u8]) -> Result<(WithStore, Level5, Assured, Queues), EnvelopeError> {
+    let older = match envelope::open(WITHOUT_TIERS, bytes) {
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_QUEUES.schema => {
             let (rest, level_5, assured) = envelope::open(WITHOUT_QUEUES, bytes)?;
             return Ok((rest, level_5, assured, Queues::default()));
@@ -246,9 +252,15 @@ fn open(bytes: &[u8]) -> Result<(WithStore, Level5, Assured, Queues), EnvelopeEr
 /// Decodes the cluster metadata from the output of [`encode`]. A snapshot does not include this node's assignment of
 /// partitions to shards, so that assignment is empty.
 pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
-    let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5, assured, queues) =
-        open(bytes)?;
+    let (rest, tiers) = match envelope::open(SNAPSHOT, bytes) {
+        Err(EnvelopeError::Newer { found, .. }) if found < SNAPSHOT.schema => {
+            (open_without_tiers(bytes)?, Tiers::default())
+        }
+        opened => opened?,
+    };
+    let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5, assured, queues) = rest;
     let mut image = Image::default();
+    image.tiers = tiers;
     image.store = KeyValues::restore(store);
     image.assured = assured.into_iter().collect();
     (image.share_groups, image.group_configs) =

@@ -71,6 +71,8 @@ pub(crate) fn check_files(config: &Config) -> Vec<String> {
         LoginSetup::read(config, commands.downgrade()).err(),
         config.security.secret().err().filter(|_| has_peers),
         config.security.next_secret().err().filter(|_| has_peers),
+        #[cfg(feature = "remote")]
+        super::bucket::check(&config.storage.remote),
         DataDir::obstacle(&config.storage.data_dir),
     ];
     problems.into_iter().flatten().collect()
@@ -136,6 +138,10 @@ pub fn boot_with(
         let why = format!("a node serves at most {PROTOCOLS_MAX} protocols of the program, not {listening}");
         return Err(NodeError::Resources(why));
     }
+    if cfg!(not(feature = "remote")) && config.storage.remote.url.is_some() {
+        let why = "`storage.remote.url` is set, but this program was built without the feature `remote`";
+        return Err(NodeError::Bucket(why.into()));
+    }
     let memory = Memory::plan(config, memory_limit(), plan.shards.len());
     if let Some(why) = memory.too_little() {
         return Err(NodeError::Memory(why));
@@ -151,6 +157,8 @@ pub fn boot_with(
     }
     let OwnFiles { store: found, raft: raft::Opened { storage, mut image }, logs, rejoins } =
         own_files::open(config, &data_dir)?;
+    #[cfg(feature = "remote")]
+    let bucket = super::bucket::Opened::new(&config.storage.remote, storage.is_new())?;
     let restored_at = own_files::restored_at(data_dir.path(), &image);
     let (events_sender, mut events) = mpsc::unbounded_channel();
     // The channel needs no bound: the store sends one event for
@@ -256,7 +264,18 @@ pub fn boot_with(
         data_dir,
     };
     #[cfg(feature = "metrics")]
-    let page = Page::new(config, Local::new(config, &plan.shards, &gates, &commands, images.clone()));
+    let local = Local::new(config, &plan.shards, &gates, &commands, images.clone());
+    #[cfg(feature = "remote")]
+    let local = {
+        let start = |opened: super::bucket::Opened| {
+            opened.start((config, plan, memory.bucket), &gates, &commands, images.clone())
+        };
+        local.with_bucket(
+            bucket.map(start).transpose().map_err(|error| NodeError::Resources(error.to_string()))?,
+        )
+    };
+    #[cfg(feature = "metrics")]
+    let page = Page::new(config, local);
     #[cfg(feature = "metrics")]
     let guard = super::http::guard::Guard::new(config, images.clone(), core.certificates.of_admin());
     let core_id = plan.control.map(|core| usize::from(core.0));

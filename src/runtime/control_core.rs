@@ -576,6 +576,7 @@ impl Loop {
                 }
                 let _ = reply.send(is_ready);
             }
+            Command::GroupOffsets { reply } => _ = reply.send(self.core.control.group_offsets().collect()),
             Command::Handoffs { reply } => _ = reply.send(self.handoffs.iter().copied().collect()),
             Command::Move { partition, to, reply } => {
                 self.local_next += 1;

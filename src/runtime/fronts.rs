@@ -14,6 +14,7 @@ use highwater_shards::handoff::Packed;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, ReplyTo, Token};
 use highwater_shards::stats::{FrontStats, LoginStats};
+use highwater_shards::tier::Tiered;
 use highwater_shards::time::Instant;
 
 use crate::kafka::{Kafka, Session as KafkaSession};
@@ -506,6 +507,14 @@ impl Front for Fronts {
 
     fn local_shard(view: &Self::View, partition: PartitionId) -> Option<ShardId> {
         Kafka::local_shard(view, partition)
+    }
+
+    fn tiered(view: &Self::View, partition: PartitionId) -> Option<Tiered> {
+        Kafka::tiered(view, partition)
+    }
+
+    fn histories_changed(old: &Self::View, new: &Self::View) -> Vec<PartitionId> {
+        Kafka::histories_changed(old, new)
     }
 
     fn timestamp_ahead_ms_max(&self, view: &Self::View, partition: PartitionId) -> i64 {

@@ -5,6 +5,8 @@
 mod bell;
 #[cfg(feature = "node")]
 pub mod boot;
+#[cfg(feature = "remote")]
+pub(crate) mod bucket;
 #[cfg(feature = "node")]
 pub(crate) mod certificates;
 #[cfg(feature = "node")]

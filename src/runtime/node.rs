@@ -97,6 +97,9 @@ pub enum Command {
     /// Asks for the latest moves between shards, oldest first, each with its time in ms since 1970.
     #[doc(hidden)]
     Handoffs { reply: oneshot::Sender<Vec<(i64, highwater_shards::handoff::Handoff)>> },
+    /// Asks for all offsets of the groups that this node coordinates.
+    #[doc(hidden)]
+    GroupOffsets { reply: oneshot::Sender<Vec<GroupOffset>> },
     /// Reads the cluster's secrets again, and uses them from now on.
     ReloadSecrets {
         /// The settings that say where to read the secrets from.
@@ -205,6 +208,9 @@ pub enum NodeError {
     /// The settings for client logins cannot be used: either the initial user's file or the OAuth setup is at fault.
     #[error("{0}")]
     Logins(String),
+    /// The bucket's address or credentials cannot be used.
+    #[error("{0}")]
+    Bucket(String),
     /// A certificate or its key cannot be used.
     #[error("cannot serve TLS on {0}")]
     Tls(String),
@@ -305,6 +311,7 @@ impl NodeError {
             | Self::Control(ControlFatal::Removed)
             | Self::Secret(_)
             | Self::Logins(_)
+            | Self::Bucket(_)
             | Self::Tls(_)
             | Self::Forming(_)
             | Self::Raft(RaftError::OlderCopy { .. })

@@ -21,6 +21,9 @@ tests:
       - { series: 'highwater_set_aside_offsets_total{job="c",instance="n"}', values: 0x10 1x60 }
       - { series: 'highwater_disk_free_bytes{job="c",instance="n"}', values: 50x10 5x60 }
       - { series: 'highwater_disk_bytes{job="c",instance="n"}', values: 100x70 }
+      - { series: 'highwater_bucket_has_problem{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_bucket_is_behind{job="c",instance="n"}', values: 0x70 }
+      - { series: 'highwater_bucket_disk_full_in_seconds{job="c",instance="n"}', values: 90000x10 600x60 }
       - { series: 'highwater_appends_overloaded_total{job="c",instance="n"}', values: 0x10 9+9x60 }
       - { series: 'highwater_flush_seconds_bucket{job="c",instance="n",le="1"}', values: 0+9x10 90x60 }
       - { series: 'highwater_flush_seconds_bucket{job="c",instance="n",le="0.001"}', values: 0+9x10 90x60 }
@@ -51,6 +54,8 @@ tests:
           - { labels: '{alertname="HighwaterElectionUnfinished"}', value: 1 }
           - { labels: '{alertname="HighwaterRecordsSetAside"}', value: 1 }
           - { labels: '{alertname="HighwaterDiskFilling"}', value: 1 }
+          - { labels: '{alertname="HighwaterBucketFailing"}', value: 1 }
+          - { labels: '{alertname="HighwaterBacklogFillsDisk"}', value: 1 }
           - { labels: '{alertname="HighwaterDiskOverloaded"}', value: 1 }
           - { labels: '{alertname="HighwaterSlowFlush"}', value: 1 }
           - { labels: '{alertname="HighwaterSlowFollower"}', value: 1 }

@@ -261,7 +261,11 @@ impl Front for SimFront {
                 }
                 Err(e) => refusal(correlation, LOCATE, e),
             },
-            Answer::EpochEnd(_) | Answer::Deleted(_) | Answer::Producers(_) | Answer::Called(_) => return,
+            Answer::EpochEnd(_)
+            | Answer::Deleted(_)
+            | Answer::Producers(_)
+            | Answer::Called(_)
+            | Answer::Tier(_) => return,
         };
         session.slots[at].state = State::Ready(reply);
         session.flush(cx);

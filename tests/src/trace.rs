@@ -271,7 +271,7 @@ impl Trace {
             Op::EpochEnd { epoch, .. } => self.word("epoch end", &[u64::from(epoch.0)]),
             Op::Committed(op) | Op::InTransaction(_, op) => self.op(op),
             Op::WriteTransactional { writes, .. } => self.word("write transactional", &[writes.len() as u64]),
-            Op::Call(_) => self.word("call", &[]),
+            Op::Call(_) | Op::Tier(_) => self.word("call", &[]),
             Op::DescribeProducers => self.word("describe producers", &[]),
             Op::DeleteRecords { before, .. } => {
                 self.word("delete", &[before.map_or(u64::MAX, |before| before.0)]);
@@ -293,7 +293,7 @@ impl Trace {
             Answer::Located(Err(e)) | Answer::EpochEnd(Err(e)) | Answer::Deleted(Err(e)) => {
                 self.text(&e.to_string())
             }
-            Answer::Called(_) => self.word("called", &[]),
+            Answer::Called(_) | Answer::Tier(_) => self.word("called", &[]),
             Answer::Producers(_) => self.word("producers", &[]),
             Answer::Deleted(Ok(start)) => self.word("deleted", &[start.0]),
             Answer::EpochEnd(Ok(e)) => self.word("epoch end", &[e.map_or(u64::MAX, |e| e.end.0)]),

@@ -104,6 +104,20 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left."
           description: "`highwater cluster disk` shows the largest topics. A full disk refuses producers."
+      - alert: HighwaterBucketFailing
+        expr: highwater_bucket_has_problem + highwater_bucket_is_behind > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its bucket, or its uploads are behind."
+          description: "`highwater top` says why. Records stay on disk until they are uploaded."
+      - alert: HighwaterBacklogFillsDisk
+        expr: highwater_bucket_disk_full_in_seconds < 6 * 3600
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Records that wait for the bucket fill the disk of {{ $labels.instance }} in {{ $value | humanizeDuration }}."
+          description: "Mend the bucket, or add disk space. A full disk refuses producers."
       - alert: HighwaterDiskOverloaded
         expr: sum by (job, instance) (rate(highwater_appends_overloaded_total[5m])) > 0
         for: 10m

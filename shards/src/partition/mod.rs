@@ -28,6 +28,7 @@ use crate::log::checkpoint::LogState;
 use crate::mail::{Assignment, Durability, EpochEnd, PartitionConfig, PartitionError, ReadEnds};
 use crate::quorum::Quorum;
 use crate::stream::Handle;
+use crate::tier::Tiered;
 use crate::time::Instant;
 use crate::transaction::ledger::Ledger;
 
@@ -81,6 +82,8 @@ pub struct Partition {
     /// See [`Damage::derived_end`](crate::log::checkpoint::Damage::derived_end).
     derived_end: Option<Offset>,
     pub(crate) removal: standing::Removal,
+    /// What is in the bucket, if the topic is tiered.
+    pub(crate) tiered: Option<Box<Tiered>>,
     log_start: Offset,
     ends: Ends,
     high_watermark: Offset,
@@ -180,6 +183,7 @@ impl Partition {
             quorum: None,
             derived_end: None,
             removal: standing::Removal::default(),
+            tiered: None,
             log_start: Offset::ZERO,
             ends: Ends::default(),
             high_watermark: Offset::ZERO,
@@ -193,6 +197,11 @@ impl Partition {
     /// Returns the log start offset, before which all records are deleted.
     pub fn log_start(&self) -> Offset {
         self.log_start
+    }
+
+    /// Returns the first offset that consumers can read, from the log or from the bucket.
+    pub(crate) fn first_offset(&self) -> Offset {
+        self.tiered.as_ref().map_or(self.log_start, |tiered| tiered.first(self.log_start))
     }
 
     /// Returns the log end offset, including records that are not yet flushed or committed.
@@ -254,6 +263,10 @@ impl Partition {
         };
         self.advance_high_watermark();
         assigned
+    }
+
+    pub(crate) fn would_lead_anew(&self, assignment: &Assignment) -> bool {
+        assignment.leader == Some(self.node) && self.leads() != Some(assignment.leader_epoch)
     }
 
     fn assign_follower(&mut self, assignment: &Assignment) -> Assigned {

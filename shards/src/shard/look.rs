@@ -53,7 +53,7 @@ impl<F: Front> Shard<F> {
             Replica {
                 partition: partition.id,
                 is_leader: partition.is_leader(),
-                log_start: partition.log_start(),
+                log_start: partition.first_offset(),
                 high_watermark: partition.high_watermark(),
                 log_end: partition.log_end(),
                 size_bytes: replicas.storage.size_bytes(slot),

@@ -40,6 +40,7 @@ use crate::log::storage::{StorageConfig, StorageEvent, StorageReport};
 use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token};
 use crate::observation::Observation;
 use crate::stats::ShardStats;
+use crate::tier::{Order, Tiered};
 use crate::time::{Instant, TimerTable};
 
 use clients::Clients;
@@ -232,6 +233,10 @@ impl<F: Front> Topics for Seen<F> {
     fn owner(&self, partition: PartitionId) -> Option<ShardId> {
         F::local_shard(&self.0, partition)
     }
+
+    fn tiered(&self, partition: PartitionId) -> Option<Tiered> {
+        F::tiered(&self.0, partition)
+    }
 }
 
 impl<F: Front> Shard<F> {
@@ -322,6 +327,9 @@ impl<F: Front> Shard<F> {
         self.front.on_view(self.replicas.now, &view);
         self.replication.set_throttles(self.front.throttles(&view));
         self.replicas.topics = Some(Box::new(Seen::<F>(view.clone())));
+        for partition in self.view.iter().flat_map(|old| F::histories_changed(old, &view)) {
+            self.replicas.slot(partition).into_iter().for_each(|slot| self.replicas.learn_history(slot));
+        }
         self.view = Some(view);
     }
 
@@ -383,6 +391,15 @@ impl<F: Front> Shard<F> {
 
     fn on_mail(&mut self, mail: ShardMail) {
         match mail {
+            // These concern the shard, wherever a partition is by now.
+            ShardMail::Op { reply_to, op: Op::Tier(order), .. }
+                if !matches!(*order, Order::Border { .. }) =>
+            {
+                match *order {
+                    Order::Finish(to, answer) => self.replicas.answer(to, answer),
+                    _ => self.replicas.survey(reply_to),
+                }
+            }
             ShardMail::Op { reply_to, partition, op } => {
                 self.take_back(reply_to, !matches!(op, Op::Unwatch));
                 self.run(reply_to, partition, op);

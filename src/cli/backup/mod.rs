@@ -1,6 +1,8 @@
 //! Implements `highwater backup` and `highwater restore`. Both work on either a stopped node's data directory or a
 //! running cluster's metadata.
 
+#[cfg(feature = "remote")]
+mod bucket;
 mod folder;
 mod metadata;
 
@@ -21,6 +23,7 @@ Examples:
   highwater restore node /backups/node-1 --data-dir /var/lib/highwater
   highwater backup metadata cluster.backup
   highwater restore metadata cluster.backup
+  highwater restore bucket --yes
 
 The nodes of a cluster are backed up while all are stopped, and restored together. A single node that lost its disk needs no
 backup: see `highwater cluster replace`.
@@ -50,6 +53,9 @@ pub enum RestoreCommand {
     Node(FolderArgs),
     /// Restore a metadata backup into a running cluster, creating only what is missing
     Metadata(FileArgs),
+    /// Restore a lost cluster from its bucket into a new, running one that has the same storage.remote.url
+    #[cfg(feature = "remote")]
+    Bucket(bucket::BucketArgs),
 }
 
 /// The arguments of `highwater backup node` and `highwater restore node`.
@@ -124,6 +130,8 @@ impl RestoreCommand {
                 Ok(())
             }
             Self::Metadata(args) => metadata::restore(args, out),
+            #[cfg(feature = "remote")]
+            Self::Bucket(args) => bucket::restore(args, out),
         }
     }
 }

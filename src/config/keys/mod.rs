@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::listeners::{ClientAuth, Listeners};
 use super::names::NodeNumber;
+use super::remote::Url;
 use super::shape::*;
 use super::{
     AdminMessages, CleanupPolicy, Config, Durability, LogFormat, Mode, OnDamage, Profile, Roles, Routing,
@@ -118,6 +119,10 @@ pub const SECTIONS: &[(&str, &str)] = &[
         "Threads and CPU cores. `cores: auto` is short for `auto` throughout, `cores: 0-3` for control on 0, shards on 1-3.",
     ),
     ("storage", "Where and how records are kept."),
+    (
+        "storage.remote",
+        "The bucket for the history of topics with remote.storage.enable; the same on all nodes.",
+    ),
     ("kafka", "The listeners for Kafka clients."),
     ("admin", "Metrics and health over HTTP."),
     ("log", "What the node prints about itself, on standard error."),

@@ -160,6 +160,64 @@ pub(super) const KEYS: &[Key] = &[
         ["How fast the compaction of topics may read and write, shared by the shards.",]
     ),
     key!(
+        "storage.remote.url",
+        Or("none", Url(&["s3://", "gs://", "az://", "file:///"])),
+        |c| c.storage.remote.url,
+        [
+            "The bucket and a prefix for this cluster alone, such as s3://bucket/prefix, or a folder that all nodes share."
+        ]
+    ),
+    key!(
+        "storage.remote.endpoint",
+        Or("auto", Url(&["https://", "http://"])),
+        |c| c.storage.remote.endpoint,
+        ["The server of the bucket. `auto`: the provider's own."]
+    ),
+    key!(
+        "storage.remote.region",
+        Or("auto", Text { what: "a region", len_max: 64 }),
+        |c| c.storage.remote.region,
+        ["The region of an S3 bucket. `auto`: AWS_REGION, or else us-east-1."]
+    ),
+    key!(
+        "storage.remote.credentials_file",
+        Or("none", FilePath),
+        |c| c.storage.remote.credentials_file,
+        [
+            "Lines such as AWS_ACCESS_KEY_ID=... and AWS_SECRET_ACCESS_KEY=..., or the JSON key of a Google service account.",
+            "`none`: the variables of those names. The file is read again when the bucket refuses the node.",
+        ]
+    ),
+    key!(
+        "storage.remote.host_identity",
+        Flag,
+        |c| c.storage.remote.host_identity,
+        [
+            "Whether a node without credentials takes the role of its host or pod, from the cloud's metadata service."
+        ]
+    ),
+    key!(
+        "storage.remote.interval_ms",
+        ms(100, 86_400_000),
+        |c| c.storage.remote.interval,
+        [
+            "How long records wait for an object to fill, and how often retention runs and the metadata is saved in the",
+            "bucket. It is about what a restore loses. Less costs more requests.",
+        ]
+    ),
+    key!(
+        "storage.remote.object_bytes",
+        size(64 * KIB, GIB, 1),
+        |c| c.storage.remote.object_bytes,
+        ["The size of a full object; at most a quarter of storage.remote.memory_bytes."]
+    ),
+    key!(
+        "storage.remote.memory_bytes",
+        size(4 * MIB, 1024 * GIB, 1),
+        |c| c.storage.remote.memory_bytes,
+        ["Memory for uploads and for the cache of reads, half each; at most an eighth of the node's."]
+    ),
+    key!(
         "kafka.listeners",
         Listeners,
         |c| c.kafka.listeners,

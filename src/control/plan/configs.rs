@@ -6,7 +6,7 @@ use super::*;
 use highwater_metadata::command::{Edit, QueueChange};
 use highwater_metadata::node_config;
 use highwater_metadata::quotas::QuotaChange;
-use highwater_metadata::topic_config::{self, feature_level, feature_level_of_value};
+use highwater_metadata::topic_config::{self, REMOTE, feature_level, feature_level_of_value};
 
 pub(super) fn alter(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_>) {
     let mut once = Once::new(resources.iter().map(|r| &r.resource));
@@ -29,12 +29,24 @@ pub(super) fn alter(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_
                 ConfigResource::Topic(name) => {
                     check_all(&changes)?;
                     super::services::check_changes(basis.image.topic(name).map(|topic| &**topic), &changes)?;
+                    if let Some(topic) = basis.image.topic(name) {
+                        super::tiers::check_changes(&topic.config, &changes, basis)?;
+                    }
                     let set = SetTopicConfig { topic: known(name, basis.image)?, changes };
                     let weight = set.weight();
                     pack.add(plan, slot, set, weight, 0);
                 }
                 ConfigResource::Cluster => {
                     check_all(&changes)?;
+                    if changes
+                        .iter()
+                        .any(|change| setting(change) == (&change.key, Some("true")) && change.key == REMOTE)
+                    {
+                        return Err(Refusal::new(
+                            Why::InvalidConfig,
+                            format!("'{REMOTE}' is set for each topic"),
+                        ));
+                    }
                     plan.push(Command::SetClusterConfig(changes), vec![slot], 0);
                 }
                 ConfigResource::Group(group) => {

@@ -88,6 +88,9 @@ fn new_topic(
             }
         }
     }
+    let set =
+        |(key, value): &(String, String)| ConfigChange { key: key.clone(), op: ConfigOp::Set(value.clone()) };
+    super::tiers::check_changes(&BTreeMap::new(), &Vec::from_iter(config.iter().map(set)), basis)?;
     let replicas = new_replicas(topic, id, room, basis, site)?;
     Ok(CreateTopic { id, name: topic.name.clone(), replicas, config, automatic: topic.automatic })
 }

@@ -9,6 +9,7 @@ use highwater_metadata::request::ConfigResource;
 use highwater_metadata::request::{MorePartitions, NewTopic, Refusal, Request, Why};
 use highwater_metadata::security::SecurityChange;
 use highwater_metadata::slots::is_internal;
+use highwater_metadata::topic_config::REMOTE;
 use highwater_shards::ids::TopicId;
 
 use super::{Basis, Plan};
@@ -21,6 +22,8 @@ const PARTITION_BYTES: usize = 512;
 const REPLICA_BYTES: usize = 4 * 1024;
 /// The memory that every node takes for a user, an ACL or a client's quotas.
 const RULE_BYTES: usize = 1024;
+/// The memory that every node takes for the history of a tiered partition, with a million objects.
+const HISTORY_BYTES: usize = 6 * 1024;
 /// One share group in one partition.
 const QUEUE_BYTES: usize = 1024;
 
@@ -31,7 +34,8 @@ impl Plan {
         let rules = image.security.users.len() + image.security.acls.len() + image.quotas.len();
         let partitions = |growth: usize| {
             let bytes = bytes_of(image, image.topic_count(), image.partition_count(), image.replica_count());
-            ("topics and partitions", bytes + rules * RULE_BYTES, growth, bytes_max)
+            let tiered: usize = image.tiers.shelves.keys().map(|topic| partitions_of(*topic, image)).sum();
+            ("topics and partitions", bytes + tiered * HISTORY_BYTES + rules * RULE_BYTES, growth, bytes_max)
         };
         // Too many topics must not keep an operator from changing rights.
         let more_rules =
@@ -110,7 +114,10 @@ fn topic_bytes(topic: &NewTopic, basis: &Basis<'_>) -> usize {
             topic.replication_factor.unwrap_or(basis.defaults.replication_factor).into(),
         ),
     };
+    let is_tiered =
+        topic.config.iter().any(|(name, value)| name == REMOTE && value.as_deref() == Some("true"));
     bytes_of(basis.image, 1, partitions, partitions * factor)
+        + usize::from(is_tiered) * partitions * HISTORY_BYTES
 }
 
 fn added_bytes(more: &MorePartitions, image: &Image) -> usize {

@@ -12,6 +12,7 @@ mod partitions;
 mod queues;
 mod security;
 mod services;
+mod tiers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -120,7 +121,9 @@ impl Terms {
             Request::Login(_) => (REQUEST_TIMEOUT, false, 0, |_| {
                 Reply::Login(Verdict::Unavailable("only a client's session can log in".to_owned()))
             }),
-            Request::Store(_) => (REQUEST_TIMEOUT, false, 1, |results| Reply::Store(results.only())),
+            Request::Store(_) | Request::Tier(_) => {
+                (REQUEST_TIMEOUT, false, 1, |results| Reply::Store(results.only()))
+            }
             Request::Operation(_) => {
                 (REQUEST_TIMEOUT, false, 1, |results| Reply::Operation(results.only().map(|()| Report::Done)))
             }
@@ -227,6 +230,7 @@ impl Plan {
             }
             Request::Security(changes) => security::changes(&mut plan, changes, basis.image),
             Request::Queues(changes) => queues::changes(&mut plan, changes, basis.image),
+            Request::Tier(change) => tiers::change(&mut plan, change, basis.image),
             Request::Login(_) => {}
             Request::Operation(_) => {
                 plan.refuse(0, Refusal::new(Why::InvalidRequest, "only a running node can answer this"))

@@ -135,6 +135,7 @@ impl Model {
             | Op::InTransaction(..)
             | Op::WriteTransactional { .. }
             | Op::Call(_)
+            | Op::Tier(_)
             | Op::DescribeProducers => {
                 Answer::refusal(&op, highwater_shards::mail::PartitionError::NotLeader)
             }
@@ -211,7 +212,10 @@ fn reply(request: Request) -> Reply {
         Request::Transaction(request) => Reply::Transaction(super::transactions::refused(&request)),
         Request::TxnOffsets(_) => Reply::Transaction(Err(highwater_metadata::transactions::TxnError::Fenced)),
         Request::NewProducerId => Reply::NewProducerId(Ok((ProducerId(1), ProducerEpoch(0)))),
-        Request::ChangeNode { .. } | Request::SetFeatureLevel { .. } | Request::Store(_) => {
+        Request::ChangeNode { .. }
+        | Request::SetFeatureLevel { .. }
+        | Request::Store(_)
+        | Request::Tier(_) => {
             panic!("Kafka's protocol has nothing that asks for this")
         }
     }

@@ -13,6 +13,7 @@ mod quorum;
 mod quotas;
 mod reassign;
 mod security;
+mod tiers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,7 +85,7 @@ pub enum Outcome {
     Staged(Result<(), Refusal>),
     /// One result per change of [`Command::ChangeGroups`].
     GroupsChanged(Vec<Result<(), Refusal>>),
-    /// Result of [`Command::Store`] and [`Command::Queue`].
+    /// Result of [`Command::Store`], [`Command::Queue`] and [`Command::Tier`].
     Stored(Result<(), Refusal>),
     /// Result of [`Command::Security`], with the ACLs that it deleted.
     Secured(Result<Vec<Acl>, Refusal>),
@@ -184,6 +185,7 @@ impl Image {
             ),
             Command::Security(change) => Outcome::Secured(self.change_security(change, delta)),
             Command::Queue(change) => Outcome::Stored(self.change_queue(change, delta)),
+            Command::Tier(change) => Outcome::Stored(self.change_tiers(change, delta)),
             Command::Store(op) => Outcome::Stored(self.use_store(op, delta)),
             Command::ReserveProducerIds { node, count } => {
                 Outcome::ProducerIds(self.reserve_producer_ids(*node, *count))
@@ -257,16 +259,21 @@ impl Image {
                 return Err(invalid(InvalidSetting::Twice { name: name.clone() }));
             }
         }
-        let settings = topic_config::settings(&config, self);
+        self.check_new_shelf(&new.name, &config)?;
+        let (settings, leader_epoch) =
+            (topic_config::settings(&config, self), self.first_epoch(new.id, &new.name));
+        let first =
+            |replicas: &Vec<_>| PartitionState { leader_epoch, ..self.first_state(replicas, settings) };
         let topic = Topic {
             id: new.id,
             name: new.name.as_str().into(),
-            partitions: replicas.iter().map(|replicas| self.first_state(replicas, settings)).collect(),
+            partitions: replicas.iter().map(first).collect(),
             config: Arc::new(config),
         };
         let answer = created(&topic);
         delta.changed.extend(partition_ids(&topic, 0));
         self.put_topic(topic);
+        self.align_shelf(new.id);
         Ok(answer)
     }
 
@@ -331,6 +338,7 @@ impl Image {
             self.assured.remove(&id);
         }
         self.delete_queues(id, delta);
+        self.align_shelf(id);
         Ok(DeletedTopic { id, name: topic.name.to_string() })
     }
 
@@ -350,7 +358,10 @@ impl Image {
         self.check_growth(had, replicas)?;
         let mut topic = Topic::clone(&topic);
         let settings = topic_config::settings(&topic.config, self);
-        topic.partitions.extend(replicas.iter().map(|replicas| self.first_state(replicas, settings)));
+        let leader_epoch = self.first_epoch(topic.id, &topic.name);
+        let first =
+            |replicas: &Vec<_>| PartitionState { leader_epoch, ..self.first_state(replicas, settings) };
+        topic.partitions.extend(replicas.iter().map(first));
         delta.changed.extend(partition_ids(&topic, had));
         self.put_topic(topic);
         self.align_ledger(more.topic, delta);
@@ -414,6 +425,7 @@ impl Image {
         let topic = self.topic_by_id(set.topic).ok_or_else(|| unknown(set.topic))?.clone();
         let config = topic_config::change(&topic.config, &set.changes, |name| self.inherited_anywhere(name))
             .map_err(invalid)?;
+        topic_config::check_tiering(&topic.name, &topic.config, &config)?;
         if config != *topic.config {
             let before = (self.settings_of(&topic), self.quorum_of(&topic));
             delta.changed.extend(partition_ids(&topic, 0));
@@ -422,6 +434,7 @@ impl Image {
             self.put_topic_config(set.topic, config);
             self.on_settings_changed(set.topic, before, delta);
             self.align_ledger(set.topic, delta);
+            self.align_shelf(set.topic);
         }
         Ok(())
     }

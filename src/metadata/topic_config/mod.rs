@@ -1,13 +1,13 @@
 //! Defines and validates topic settings, and derives each partition's config from them.
 //!
 //! This module runs on the control core and is pure. Client sessions also use it to answer DescribeConfigs. Highwater
-//! does not implement every Kafka setting, so it accepts a value in only three cases:
+//! does not implement every Kafka setting, so it accepts a value in only two cases:
 //!
 //! - Highwater implements the setting.
-//! - The behavior is not configurable, and the value matches what Highwater always does.
 //! - The setting has no effect, and its `doc` text says so.
 
 mod table;
+mod tiering;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,9 @@ use highwater_shards::batch::{Compression, Intake};
 use highwater_shards::mail::{Durability, LogConfig, PartitionConfig};
 
 use self::table::*;
-pub use self::table::{FOLLOWER_THROTTLED, LEADER_THROTTLED, SERVICE, SKIPPED, TAKES_DEAD_LETTERS};
+pub use self::table::{FOLLOWER_THROTTLED, LEADER_THROTTLED, REMOTE, SERVICE, SKIPPED, TAKES_DEAD_LETTERS};
+pub(crate) use self::tiering::check_tiering;
+pub use self::tiering::{is_copied, is_tiered, whole_log};
 use super::broker_settings::{FOLLOWER_RATE, LEADER_RATE, in_file};
 use super::command::{ConfigChange, ConfigOp};
 use super::image::{FeatureLevel, Image, Topic};
@@ -50,6 +52,9 @@ pub struct TopicDefaults {
     /// The highest `max.message.bytes` that this node supports, in bytes. It is derived from the journal file size, and
     /// capped at `BATCH_BYTES_LIMIT`.
     pub batch_bytes_limit: u32,
+    /// Whether this node is configured with a bucket.
+    #[doc(hidden)]
+    pub has_bucket: bool,
     settings: BTreeMap<String, String>,
 }
 
@@ -59,6 +64,7 @@ impl Default for TopicDefaults {
             partitions: 4,
             replication_factor: 1,
             batch_bytes_limit: BATCH_BYTES_LIMIT,
+            has_bucket: false,
             settings: BTreeMap::new(),
         }
     }
@@ -247,12 +253,6 @@ enum Allowed {
     Replicas,
     /// A comma-separated list of `partition:offset` pairs.
     Offsets,
-    /// The setting allows only `value`, because the node's behavior is not configurable. `instead` describes that
-    /// behavior for the error message.
-    Only {
-        value: &'static str,
-        instead: &'static str,
-    },
 }
 
 #[derive(Debug)]
@@ -290,6 +290,9 @@ pub fn feature_level(name: &str) -> FeatureLevel {
 /// Returns the feature level that the cluster must reach before the setting `name` can take this value. A non-default
 /// value may need a higher level than [`feature_level`] returns, because older releases reject the value.
 pub fn feature_level_of_value(name: &str, value: Option<&str>) -> FeatureLevel {
+    if name == REMOTE && value == Some("true") {
+        return FeatureLevel::TIERS;
+    }
     let is_new = matches!(name, COMPRESSION | TIMESTAMP_TYPE | TIMESTAMP_BEHIND_MS)
         && value.is_some_and(|value| setting(name).is_ok_and(|setting| setting.default != value));
     if is_new { FeatureLevel::KAFKA_SETTINGS } else { feature_level(name) }
@@ -446,6 +449,9 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
     let mut log = log_config(value);
     // Retention would delete offsets and transactional ids that change rarely, whoever created their topic.
     log.delete &= image.internal_topics().all(|internal| internal.id != topic.id);
+    if is_tiered(&topic.config) {
+        log = tiering::local_log(topic, log, value);
+    }
     // A service trims its topics itself, behind its snapshots, and so does a queue with its ledger.
     let is_service = topic.config.get(SERVICE).is_some_and(|word| word != "none") || is_ledger(&topic.name);
     if is_service {
@@ -631,8 +637,6 @@ impl Setting {
             Allowed::Replicas => "it must be a list of partition:broker pairs, or *".to_owned(),
             Allowed::Offsets if pairs::<u64>(value).is_some() => return Ok(()),
             Allowed::Offsets => "it must be a list of partition:offset pairs".to_owned(),
-            Allowed::Only { value: only, .. } if value == only => return Ok(()),
-            Allowed::Only { value, instead } => format!("only '{value}' is supported, because {instead}"),
         };
         Err(InvalidSetting::Value { name: self.name, value: shorten(value), rule })
     }

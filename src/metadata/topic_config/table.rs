@@ -27,6 +27,12 @@ pub const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 pub const DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
 pub const COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
 pub const ISR_MIN: &str = "min.insync.replicas";
+pub const LOCAL_BYTES: &str = "local.retention.bytes";
+pub const LOCAL_MS: &str = "local.retention.ms";
+pub const COPY_DISABLE: &str = "remote.log.copy.disable";
+pub const DELETE_ON_DISABLE: &str = "remote.log.delete.on.disable";
+/// The setting that keeps a topic's history in the bucket.
+pub const REMOTE: &str = "remote.storage.enable";
 pub const RETENTION_BYTES: &str = "retention.bytes";
 pub const RETENTION_MS: &str = "retention.ms";
 pub const SEGMENT_BYTES: &str = "segment.bytes";
@@ -183,20 +189,20 @@ pub(super) const SETTINGS: &[Setting] = &[
               all.",
     },
     Setting {
-        name: "local.retention.bytes",
+        name: LOCAL_BYTES,
         broker_name: Some("log.local.retention.bytes"),
         kind: ConfigKind::Long,
         default: "-2",
         allowed: Allowed::Number { min: -2, max: i64::MAX },
-        doc: "Has no effect: there is no tiered storage.",
+        doc: "How much of a tiered partition stays on disk once it is uploaded. -2 means retention.bytes.",
     },
     Setting {
-        name: "local.retention.ms",
+        name: LOCAL_MS,
         broker_name: Some("log.local.retention.ms"),
         kind: ConfigKind::Long,
         default: "-2",
         allowed: Allowed::Number { min: -2, max: i64::MAX },
-        doc: "Has no effect: there is no tiered storage.",
+        doc: "How long the records of a tiered topic stay on disk once they are uploaded. -2 means retention.ms.",
     },
     Setting {
         name: COMPACTION_LAG_MS_MAX,
@@ -275,28 +281,29 @@ pub(super) const SETTINGS: &[Setting] = &[
         doc: "Has no effect: journal files are always allocated ahead.",
     },
     Setting {
-        name: "remote.log.copy.disable",
+        name: COPY_DISABLE,
         broker_name: None,
         kind: ConfigKind::Boolean,
         default: "false",
         allowed: Allowed::OneOf(&["false", "true"]),
-        doc: "Has no effect: there is no tiered storage.",
+        doc: "Stops the uploads of a tiered topic. What is in the bucket can still be read, and local.retention.* \
+              no longer applies.",
     },
     Setting {
-        name: "remote.log.delete.on.disable",
+        name: DELETE_ON_DISABLE,
         broker_name: None,
         kind: ConfigKind::Boolean,
         default: "false",
         allowed: Allowed::OneOf(&["false", "true"]),
-        doc: "Has no effect: there is no tiered storage.",
+        doc: "Allows remote.storage.enable to be switched off, which deletes what is in the bucket.",
     },
     Setting {
-        name: "remote.storage.enable",
+        name: REMOTE,
         broker_name: None,
         kind: ConfigKind::Boolean,
         default: "false",
-        allowed: Allowed::Only { value: "false", instead: "there is no tiered storage" },
-        doc: "Only 'false' is accepted: there is no tiered storage.",
+        allowed: Allowed::OneOf(&["false", "true"]),
+        doc: "Whether the topic keeps its history in the bucket of storage.remote.url. It is set for each topic.",
     },
     Setting {
         name: RETENTION_BYTES,

@@ -1,10 +1,12 @@
 //! The admin HTTP server: metrics, health, readiness and a summary of the
-//! cluster. Only the routes in `cluster`, `cores`, `damage`, `members` and `operations` can change anything.
+//! cluster. Only the routes in `bucket`, `cluster`, `cores`, `damage`, `members` and `operations` can change anything.
 //!
 //! The server runs on the control core's thread, so an answer also proves that the control core is alive. The number of
 //! connections and the size of headers are limited, and connections time out. Only the mutating routes read request
 //! bodies.
 
+#[cfg(feature = "remote")]
+mod bucket;
 mod cluster;
 mod cores;
 mod damage;
@@ -170,6 +172,10 @@ async fn answer(
     if damage::is_change(path) {
         return damage::change(request, client, page).await;
     }
+    #[cfg(feature = "remote")]
+    if path == bucket::RESTORE {
+        return bucket::restore(request, client, page).await;
+    }
     if path == cores::MOVE {
         return cores::change(request, client, page).await;
     }
@@ -202,11 +208,16 @@ async fn answer(
     let Some(snapshot) = ask(commands, |reply| Command::Snapshot { reply }).await else {
         return text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n");
     };
+    #[cfg(feature = "remote")]
+    let of_bucket = || page.local.bucket.as_ref().map(|bucket| metrics::bucket::render(&bucket.status()));
+    #[cfg(not(feature = "remote"))]
+    let of_bucket = || None::<String>;
     match path {
         "/metrics" => typed(
             StatusCode::OK,
             "text/plain; version=0.0.4; charset=utf-8",
             page.local.disk().await.map(metrics::disk).unwrap_or_default()
+                + &of_bucket().unwrap_or_default()
                 + &metrics::scrape(&snapshot, commands).await
                 + &metrics::queues::render(
                     &page.local.queues().await,

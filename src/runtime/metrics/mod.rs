@@ -4,6 +4,8 @@
 //! declared in tables, so adding a counter takes one line. Per-partition series are exported for at most
 //! [`PARTITIONS_MAX`] partitions.
 
+#[cfg(feature = "remote")]
+pub(super) mod bucket;
 mod certificates;
 mod lag;
 mod peers;

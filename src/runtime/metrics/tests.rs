@@ -463,6 +463,9 @@ fn the_manual_lists_every_metric() {
     shard.turn_times = latencies(&[100]);
     shard.handoff_pauses = latencies(&[100]);
     let text = render_now(&snapshot) + &queues::render(&[Default::default()], 0);
+    #[cfg(feature = "remote")]
+    let text = text
+        + &bucket::render(&crate::runtime::bucket::Status { full_in_seconds: Some(1), ..Default::default() });
     let mut rows = BTreeSet::new();
     for family in text.split("# HELP ").skip(1) {
         let mut lines = family.lines();

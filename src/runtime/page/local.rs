@@ -48,6 +48,8 @@ pub struct Local {
     queries: Semaphore,
     /// A lock that is held while messages are read, so that only one batch at a time is decompressed.
     reading: Mutex<()>,
+    #[cfg(feature = "remote")]
+    pub(in crate::runtime) bucket: Option<crate::runtime::bucket::Bucket>,
 }
 
 impl Local {
@@ -75,7 +77,14 @@ impl Local {
             sampler: Mutex::new(Sampler::new(gates.iter().cloned().zip(cpus))),
             queries: Semaphore::new(QUERIES_MAX),
             reading: Mutex::new(()),
+            #[cfg(feature = "remote")]
+            bucket: None,
         }
+    }
+
+    #[cfg(feature = "remote")]
+    pub(in crate::runtime) fn with_bucket(self, bucket: Option<crate::runtime::bucket::Bucket>) -> Self {
+        Self { bucket, ..self }
     }
 
     pub fn image(&self) -> Arc<Image> {
@@ -104,6 +113,13 @@ impl Local {
             Query::Move(moves) => return Ok(seal(SCHEMA, &self.move_replicas(moves).await)),
             Query::Handoffs => return Ok(seal(SCHEMA, &self.handoffs().await)),
             Query::Queues => return Ok(seal(SCHEMA, &self.queues().await)),
+            Query::Bucket => {
+                #[cfg(feature = "remote")]
+                if let Some(bucket) = &self.bucket {
+                    return Ok(seal(SCHEMA, &bucket.status()));
+                }
+                return Err("this node has no bucket".into());
+            }
             Query::Services => return Ok(seal(SCHEMA, &self.services().await)),
             _ => {}
         }
@@ -128,6 +144,7 @@ impl Local {
             | Query::Move(_)
             | Query::Handoffs
             | Query::Services
+            | Query::Bucket
             | Query::Queues => {
                 unreachable!("it was answered above")
             }

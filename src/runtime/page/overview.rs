@@ -7,10 +7,10 @@ use highwater_shards::ids::NodeId;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::problems::{Addresses, Facts, Node, State};
+use super::problems::{Addresses, Facts, Node, Problem, State};
 use super::query::{CoreFigures, NodeFigures, Query};
 use super::{Answers, Page, off_core};
-use crate::metadata::image::{DiskId, NodeInfo};
+use crate::metadata::image::{DiskId, Image, NodeInfo};
 use crate::net::CallError;
 use crate::runtime::damage::Survey;
 use crate::runtime::{Command, Snapshot};
@@ -29,14 +29,27 @@ impl Page {
         let snapshot = self.local.command(|reply| Command::Snapshot { reply }).await?;
         // Fenced nodes are asked too, to tell one that is starting from one that is down.
         let queries = snapshot.image.nodes.keys().map(|node| (*node, Query::Node)).collect();
-        let (answers, damage) = tokio::join!(self.ask(queries), self.ask_all(&snapshot.image, Query::Damage));
+        let (answers, damage, bucket) = tokio::join!(
+            self.ask(queries),
+            self.ask_all(&snapshot.image, Query::Damage),
+            self.bucket_problem(&snapshot.image)
+        );
         let (this, addresses) = (self.node, self.addresses.clone());
         let json = off_core(move || {
-            render(this, &snapshot, &answers, &damage.survey(&snapshot.image), &addresses, is_brief)
+            render(this, &snapshot, &answers, (&damage.survey(&snapshot.image), bucket), &addresses, is_brief)
         })
         .await;
         *latest = Some((Instant::now(), json.clone()));
         Some(json)
+    }
+
+    #[cfg_attr(not(feature = "remote"), expect(unused_variables, reason = "there is no bucket"))]
+    async fn bucket_problem(&self, image: &Image) -> Option<Problem> {
+        #[cfg(feature = "remote")]
+        if self.local.bucket.is_some() {
+            return super::problems::bucket::of_bucket(&self.ask_all(image, Query::Bucket).await.decode().0);
+        }
+        None
     }
 }
 
@@ -44,7 +57,7 @@ fn render(
     this: NodeId,
     snapshot: &Snapshot,
     answers: &Answers,
-    survey: &Survey,
+    (survey, bucket): (&Survey, Option<Problem>),
     addresses: &Addresses,
     is_brief: bool,
 ) -> String {
@@ -58,7 +71,7 @@ fn render(
         survey,
         addresses,
     };
-    let (health, problems) = facts.diagnose();
+    let (health, problems) = facts.diagnose(bucket);
     for figures in nodes.iter_mut().flat_map(|node| &mut node.figures).filter(|_| is_brief) {
         (figures.cores, figures.streams) = (vec![summed(&figures.cores)], Vec::new());
     }

@@ -45,6 +45,8 @@ pub enum Query {
     Services,
     /// Requests the status of each queue that the node serves.
     Queues,
+    /// Requests the status of the node's bucket.
+    Bucket,
 }
 
 /// The shards of a node's replicas.

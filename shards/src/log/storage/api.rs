@@ -137,6 +137,11 @@ pub trait Noted {
         Offset(u64::MAX)
     }
 
+    /// For a tiered log, returns the offset before which records are deleted, and that from which they must be kept.
+    fn retained(&self, _: Slot) -> Option<Range<Offset>> {
+        None
+    }
+
     /// Returns [`Damage::derived_end`](crate::log::checkpoint::Damage::derived_end).
     fn derived_end(&self, _: Slot) -> Option<Offset> {
         None

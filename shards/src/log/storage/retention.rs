@@ -103,6 +103,23 @@ impl Storage {
         self.slots().filter_map(|slot| Some((self.live(slot)?.partition, self.size_bytes(slot)))).collect()
     }
 
+    /// Estimates the size of a log from an offset on.
+    pub(crate) fn bytes_from(&self, slot: Slot, from: Offset) -> u64 {
+        let Some(log) = self.live(slot) else { return 0 };
+        let share = |bytes: u64, base: Offset, end: Offset| {
+            let later = end.0.saturating_sub(from.0.max(base.0));
+            (u128::from(bytes) * u128::from(later) / u128::from(end.0.saturating_sub(base.0).max(1))) as u64
+        };
+        let later = log.segments.iter().rev().take_while(|segment| segment.end > from);
+        later.map(|of| share(of.bytes, of.base, of.end)).sum::<u64>()
+            + share(log.unmoved_bytes, log.moved.end, log.end)
+    }
+
+    /// Has retention look at a log whose bounds have moved.
+    pub(crate) fn retain_soon(&mut self, slot: Slot) {
+        self.retention.oversized.push_back(slot);
+    }
+
     /// Schedules a retention check for the time when the log's first segment expires. If the log has no segment yet,
     /// uses the time when its first batch expires.
     pub(super) fn note_expiry(&mut self, slot: Slot) {
@@ -160,18 +177,18 @@ impl Storage {
             && at <= clocks.wall_ms
         {
             self.forget_expiry(slot);
-            if !self.retire(slot, clocks, noted.high_watermark(slot)) {
+            if !self.retire(slot, clocks, noted) {
                 self.look_again(slot, clocks.wall_ms);
             }
         }
         while let Some(slot) = self.retention.oversized.pop_front() {
-            self.retire(slot, clocks, noted.high_watermark(slot));
+            self.retire(slot, clocks, noted);
         }
     }
 
     /// Deletes the segments that exceed the log's retention time or size. Returns `false` if a segment is due for
     /// deletion but cannot be deleted yet.
-    fn retire(&mut self, slot: Slot, clocks: Clocks, below: Offset) -> bool {
+    fn retire(&mut self, slot: Slot, clocks: Clocks, noted: &dyn Noted) -> bool {
         let Some(log) = self.live(slot) else { return true };
         // Pending notes may change the segments. When they are applied, the log is examined again.
         // So it is when a frozen log thaws.
@@ -183,7 +200,9 @@ impl Storage {
             self.ripen(slot);
             return false;
         }
-        let start = new_start(log, clocks, below);
+        let below = noted.high_watermark(slot);
+        let bounds = noted.retained(slot).unwrap_or(Offset::ZERO..below);
+        let start = new_start(log, clocks, bounds.end.min(below)).max(bounds.start.min(below));
         if start <= log.start {
             // If the log start has advanced, the segments are due to be removed.
             // Otherwise the high watermark keeps them from being deleted.

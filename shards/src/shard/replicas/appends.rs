@@ -168,7 +168,7 @@ impl Replicas {
         }
         let partition = &mut self.partitions[slot];
         self.stats.appends_throttled += u64::from(!throttle.is_zero());
-        let appended = Appended { base_offset, log_start: partition.log_start(), throttle, log_append_ms };
+        let appended = Appended { base_offset, log_start: partition.first_offset(), throttle, log_append_ms };
         let waiter = Waiter { end, deadline, since: self.now, reply_to: to, appended };
         if acks == Acks::All && partition.high_watermark() < end {
             if let Some(at) = partition.waiters.wait(waiter) {

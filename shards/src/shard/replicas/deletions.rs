@@ -8,6 +8,7 @@ use crate::ids::Offset;
 use crate::log::Slot;
 use crate::log::journal::Marker;
 use crate::mail::{Answer, PartitionError, ReplyTo};
+use crate::tier::Job;
 use crate::time::Instant;
 
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +33,12 @@ impl Replicas {
     ) -> Result<(), PartitionError> {
         let partition = &mut self.partitions[slot];
         let start = partition.delete_before(before)?;
+        // The metadata holds the start of a tiered partition, and each replica follows that.
+        if partition.tiered.is_some() {
+            let before = before.unwrap_or(start).max(partition.first_offset());
+            self.pass_to_tier(to, slot, Job::Delete { before });
+            return Ok(());
+        }
         // A repeated request waits as long as the first one.
         let mut marker = None;
         if start > self.storage.flushed_start(slot) {

@@ -40,6 +40,7 @@ impl Replicas {
             self.timers.set(Timer::Waiters(slot), at);
         }
         self.partitions.put(slot, partition);
+        self.learn_history(slot);
         self.expire_producers(slot);
         self.count_producers(slot);
         slot

@@ -18,6 +18,7 @@ mod reads;
 mod search;
 mod shares;
 mod table;
+mod tier;
 mod tracer;
 mod transactions;
 
@@ -44,6 +45,7 @@ use crate::log::storage::{ReadFault, Storage};
 use crate::log::{Note, Slot};
 use crate::mail::{Acks, Answer, Durability, Locate, Located, Op, PartitionError, ReplyTo, ShardMail, Token};
 use crate::stats::ShardStats;
+use crate::tier::{Job, Order};
 use crate::time::{Instant, TimerTable};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -105,6 +107,7 @@ pub struct Replicas {
     pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,
     deferred: Vec<deferred::Deferred>,
+    tier: tier::Tier,
     /// The journal flushes in progress, each with the time at which it began.
     flushes: Map<OpNo, Instant>,
     pub timers: TimerTable<Timer>,
@@ -152,6 +155,7 @@ impl Replicas {
             unverified: transactions::Unverified::default(),
             deletions: VecDeque::new(),
             deferred: Vec::new(),
+            tier: tier::Tier::default(),
             flushes: Map::default(),
             timers: TimerTable::default(),
             changed: Vec::new(),
@@ -256,7 +260,12 @@ impl Replicas {
                 let partition = &self.partitions[slot];
                 let result =
                     partition.check_epoch(current_epoch).map(|()| partition.end_of_epoch_for_client(epoch));
-                self.answer(to, Answer::EpochEnd(result));
+                let is_older = partition.first_offset() < partition.log_start()
+                    && partition.end_of_epoch(epoch).is_none();
+                match result {
+                    Ok(Some(local)) if is_older => self.pass_to_tier(to, slot, Job::EpochEnd { local }),
+                    _ => self.answer(to, Answer::EpochEnd(result)),
+                }
             }
             Op::DeleteRecords { before, deadline } => {
                 if let Err(error) = self.delete_records(to, slot, before, deadline) {
@@ -268,6 +277,12 @@ impl Replicas {
                 self.write_transactional(slot, terms, current_epoch, &writes);
             }
             Op::Call(_) => self.answer(to, Answer::Called(Err(PartitionError::NotOwned))),
+            Op::Tier(order) => {
+                let Order::Border { current_epoch, is_local } = *order else {
+                    unreachable!("the shard takes these")
+                };
+                self.answer(to, Answer::Located(self.border(slot, current_epoch, is_local)));
+            }
             Op::DescribeProducers => {
                 let all = self.partitions[slot].active_producers(self.now, self.wall_ms());
                 self.answer(to, Answer::Producers(Ok(all)));
@@ -283,7 +298,12 @@ impl Replicas {
         let end_of_log =
             |offset| Located { offset, timestamp_ms: None, leader_epoch: partition.epoch_of(offset) };
         let result = match at {
-            Locate::Earliest => Ok(Some(end_of_log(partition.log_start()))),
+            Locate::Earliest => {
+                let mut first = end_of_log(partition.first_offset());
+                first.leader_epoch =
+                    first.leader_epoch.or(partition.tiered.as_ref().and_then(|of| of.first_epoch));
+                Ok(Some(first))
+            }
             Locate::Latest => partition.latest().map(|_| Some(end_of_log(below))),
             Locate::LargestTimestamp => return self.locate_largest(to, slot, below),
             Locate::Timestamp(timestamp_ms) => return self.locate_at_or_after(to, slot, timestamp_ms, below),

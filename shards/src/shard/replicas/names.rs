@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::Replicas;
 use crate::ids::{PartitionId, ShardId, TopicId};
+use crate::tier::Tiered;
 
 /// Looks up a topic's name, and the shard that owns a partition.
 pub trait Topics {
@@ -11,6 +12,8 @@ pub trait Topics {
 
     /// Returns the shard of this node that owns the replica of `partition`.
     fn owner(&self, partition: PartitionId) -> Option<ShardId>;
+
+    fn tiered(&self, partition: PartitionId) -> Option<Tiered>;
 }
 
 /// Displays a partition with the name of its topic, as in `orders/4`. If

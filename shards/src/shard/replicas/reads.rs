@@ -15,6 +15,7 @@ use crate::log::{Lsn, Slot};
 use crate::mail::{Answer, Located, PartitionError, ReadEnds, ReadError, ReadOut, ReplyTo};
 use crate::partition::Partition;
 use crate::stream::{Handle, Want};
+use crate::tier::Job;
 
 /// A pending disk read that fetches records from a segment for a follower.
 #[derive(Clone, Copy, Debug)]
@@ -112,9 +113,13 @@ pub(super) fn visible_end(partition: &Partition, is_committed: bool) -> Offset {
     if is_committed { partition.last_stable() } else { partition.high_watermark() }
 }
 
+fn consumer_ends(partition: &Partition) -> ReadEnds {
+    ReadEnds { high_watermark: partition.high_watermark(), log_start: partition.first_offset() }
+}
+
 /// Returns a read result that has the partition's current offsets but no records.
 fn ends_of(partition: &Partition) -> ReadOut {
-    let ReadEnds { high_watermark, log_start } = partition.read_ends();
+    let ReadEnds { high_watermark, log_start } = consumer_ends(partition);
     let first_unstable = Some(partition.last_stable()).filter(|stable| *stable < high_watermark);
     ReadOut { high_watermark, log_start, first_unstable, ..ReadOut::default() }
 }
@@ -137,11 +142,14 @@ impl Replicas {
     pub(super) fn read(&mut self, to: ReplyTo, slot: Slot, mut op: ReadOp) {
         self.stats.reads += 1;
         let partition = &self.partitions[slot];
+        if partition.tiered.as_ref().is_some_and(|tiered| op.from < tiered.start.max(partition.log_start())) {
+            return self.read_history(to, slot, op);
+        }
         op.forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten);
         let below = match partition.readable(op.current_epoch, op.from, op.from_follower) {
             Ok(_) => visible_end(partition, op.is_committed),
             Err(error) => {
-                let ends = Some(partition.read_ends());
+                let ends = Some(consumer_ends(partition));
                 self.answer(to, Answer::Read(Err(ReadError { error, ends })));
                 return;
             }
@@ -161,6 +169,25 @@ impl Replicas {
                 self.reads.wait(Pending { slot, then: Then::Read(to, op) });
             }
         }
+    }
+
+    /// Serves a read of a tiered partition that begins before the local log.
+    fn read_history(&mut self, to: ReplyTo, slot: Slot, op: ReadOp) {
+        let partition = &self.partitions[slot];
+        // A follower may hear of its leader's log start before it hears of the upload that allowed it.
+        let of_follower = partition.follower().and(partition.tiered.as_ref()).map(|tiered| tiered.start);
+        let error = match partition.readable(op.current_epoch, partition.log_start(), op.from_follower) {
+            Err(error) => error,
+            Ok(_) if op.from < of_follower.unwrap_or(partition.first_offset()) => {
+                PartitionError::OffsetOutOfRange
+            }
+            Ok(_) => {
+                let ReadOp { from, bytes_max, first_whole, is_committed, .. } = op;
+                let job = Job::Read { from, bytes_max, first_whole, is_committed, ends: ends_of(partition) };
+                return self.pass_to_tier(to, slot, job);
+            }
+        };
+        self.answer(to, Answer::Read(Err(ReadError { error, ends: Some(consumer_ends(partition)) })));
     }
 
     /// Reads whole batches from the start of `range`. The result comes in [`Replicas::repair_reads`].
@@ -267,10 +294,8 @@ impl Replicas {
             Ok(latest) => latest,
             Err(error) => return self.answer(to, Answer::Located(Err(error))),
         };
-        match self.storage.largest_timestamp(slot, below) {
-            Some(upto_ms) => self.search(to, slot, Search::largest(upto_ms, high_watermark).before(below)),
-            None => self.answer(to, Answer::Located(Ok(None))),
-        }
+        let upto_ms = self.storage.largest_timestamp(slot, below).unwrap_or(i64::MIN);
+        self.search(to, slot, Search::largest(upto_ms, high_watermark).before(below));
     }
 
     /// Runs a timestamp search and sends its answer. If a lookup needs a disk read, the search is suspended until that
@@ -291,7 +316,7 @@ impl Replicas {
         let Some(partition) = self.partitions.get(slot) else {
             return self.answer(to, Answer::Located(Err(PartitionError::NotOwned)));
         };
-        let result = match search.found(partition.log_start()) {
+        let result = match search.found(partition.log_start().max(partition.first_offset())) {
             Some(found) => Ok(Some(Located {
                 offset: found.offset,
                 timestamp_ms: Some(found.timestamp_ms),
@@ -299,6 +324,14 @@ impl Replicas {
             })),
             None => partition.check_committed_before(search.high_watermark).map(|()| None),
         };
-        self.answer(to, Answer::Located(result));
+        // The history comes last, because it then covers whatever retention has deleted during the search.
+        let older = partition.tiered.as_ref().filter(|_| partition.first_offset() < partition.log_start());
+        let found_ms = result.ok().flatten().and_then(|found| found.timestamp_ms);
+        match older.and_then(|tiered| search.rival_ms(tiered.newest_ms, found_ms)) {
+            Some(at_ms) => {
+                self.pass_to_tier(to, slot, Job::Search { at_ms, below: search.below, local: result })
+            }
+            None => self.answer(to, Answer::Located(result)),
+        }
     }
 }

@@ -95,6 +95,15 @@ impl Search {
         }
     }
 
+    /// Returns the timestamp from which an earlier record would win over the one that was found, unless earlier records
+    /// reach only `newest_ms`.
+    pub fn rival_ms(&self, newest_ms: i64, found_ms: Option<i64>) -> Option<i64> {
+        match self.goal {
+            Goal::AtOrAfter(at_ms) => (newest_ms >= at_ms).then_some(at_ms),
+            Goal::Largest { .. } => (Some(newest_ms) >= found_ms).then_some(newest_ms),
+        }
+    }
+
     /// Returns the record that the search found. The result is `None` if no batch was found, or if that batch has no
     /// matching record at or after `log_start`.
     pub fn found(&self, log_start: Offset) -> Option<Found> {

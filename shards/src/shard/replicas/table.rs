@@ -1,7 +1,7 @@
 //! The replicas of a shard, indexed by log id (`Slot`).
 
 use std::collections::VecDeque;
-use std::ops::{Index, IndexMut};
+use std::ops::{Index, IndexMut, Range};
 use std::time::Duration;
 
 use crate::ids::{NodeId, Offset, PartitionId};
@@ -117,7 +117,7 @@ impl Partitions {
         known.sort_unstable_by_key(|p| p.id);
         let stats = |p: &Partition| PartitionStats {
             partition: p.id,
-            log_start: p.log_start(),
+            log_start: p.first_offset(),
             high_watermark: p.high_watermark(),
             log_end: p.log_end(),
         };
@@ -160,6 +160,10 @@ impl Noted for Partitions {
 
     fn removable_below(&self, slot: Slot) -> Offset {
         self.get(slot).map_or(Offset::ZERO, Partition::removable_below)
+    }
+
+    fn retained(&self, slot: Slot) -> Option<Range<Offset>> {
+        self.get(slot)?.tiered.as_ref().map(|tiered| tiered.start..tiered.kept_from())
     }
 
     fn derived_end(&self, slot: Slot) -> Option<Offset> {

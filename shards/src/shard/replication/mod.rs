@@ -78,6 +78,8 @@ enum Timer {
     Summary,
     /// Ends an elected replica's wait for answers, or repeats its request to pass the lead on.
     Candidate(Slot),
+    /// Tries again to begin a log where its history ends.
+    Continue(Slot),
     /// Passes on the lead of a replica whose hole was not repaired at once.
     Resign(Slot),
     /// Takes the next step of a replica's repair.
@@ -136,6 +138,8 @@ pub(super) struct Replication {
     bursts: Bursts,
     /// The acknowledgement latencies of in-sync followers, by node.
     acks: BTreeMap<NodeId, Latencies>,
+    /// The assignments of elected replicas that wait for [`Timer::Continue`].
+    uncontinued: BTreeMap<Slot, crate::mail::Assignment>,
     timers: TimerTable<Timer>,
     pub outputs: VecDeque<Out>,
 }
@@ -191,6 +195,7 @@ impl Replication {
             counters: ReplicationStats::default(),
             bursts: Bursts::default(),
             acks: BTreeMap::new(),
+            uncontinued: BTreeMap::new(),
             timers: TimerTable::default(),
             outputs: VecDeque::new(),
         }
@@ -254,6 +259,7 @@ impl Replication {
                 Timer::Candidate(slot) => self.decide(replicas, slot),
                 Timer::Resign(slot) => self.resign_if_damaged(replicas, slot),
                 Timer::Repair(slot) => self.step_repair(replicas, slot),
+                Timer::Continue(slot) => self.continue_again(replicas, slot),
                 Timer::Want => self.on_want_overdue(replicas),
                 Timer::Join(slot) => self.join_again(replicas, slot),
                 Timer::Disk => self.check_disk(replicas),

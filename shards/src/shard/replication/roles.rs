@@ -1,6 +1,8 @@
 //! Applies partition assignments, and updates pending requests and subscriptions when a replica's role changes.
 
-use super::Replication;
+use super::bursts::Kind;
+use super::terms::JOIN_AGAIN;
+use super::{Replication, Timer};
 use crate::front::Throttles;
 use crate::ids::PartitionId;
 use crate::log::Slot;
@@ -8,6 +10,7 @@ use crate::mail::Assignment;
 use crate::partition::Assigned;
 use crate::shard::replicas::Replicas;
 use crate::stream::Refusal;
+use crate::tier::Tiered;
 
 impl Replication {
     /// Replaces the replication throttles. A change cancels the pauses that the old throttles imposed on followers.
@@ -41,6 +44,7 @@ impl Replication {
         }
         partition.compares = self.all_repair(&assignment.replicas);
         partition.quorum = self.candidacies.quorums.remove(&assignment.partition);
+        replicas.learn_history(slot);
         if self.stands(replicas, slot, assignment) {
             self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
             self.decide(replicas, slot);
@@ -49,7 +53,43 @@ impl Replication {
         }
     }
 
+    /// Makes the log of a new leader continue the partition's history (rule R55). Returns `false` if the journal has no
+    /// room for that.
+    fn continue_history(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
+        let partition = &replicas.partitions[slot];
+        let log = partition.log_start()..partition.log_end();
+        let is_continued =
+            |tiered: &&Tiered| tiered.is_continued_by(log.clone(), |at| partition.epoch_of(at));
+        let Some(&Tiered { end, .. }) = partition.tiered.as_deref().filter(|tiered| !is_continued(tiered))
+        else {
+            return true;
+        };
+        self.log_event(
+            Kind::Emptied,
+            format_args!(
+                "{}: restarting the log at {end}, where the records in the bucket end; it ended at {}",
+                replicas.named(partition.id),
+                log.end
+            ),
+        );
+        (log.end <= end || self.cut(replicas, slot, log.start)) && self.begin_anew(replicas, slot, end)
+    }
+
+    pub(super) fn continue_again(&mut self, replicas: &mut Replicas, slot: Slot) {
+        if let Some(assignment) =
+            self.uncontinued.remove(&slot).filter(|_| replicas.partitions.get(slot).is_some())
+        {
+            self.take_role(replicas, slot, &assignment);
+        }
+    }
+
     pub(super) fn take_role(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
+        self.uncontinued.remove(&slot);
+        if replicas.partitions[slot].would_lead_anew(assignment) && !self.continue_history(replicas, slot) {
+            self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
+            self.uncontinued.insert(slot, assignment.clone());
+            return self.timers.set(Timer::Continue(slot), self.now + JOIN_AGAIN);
+        }
         match replicas.partitions[slot].assign(replicas.now, assignment) {
             Assigned::Stale => return,
             Assigned::Leading => {

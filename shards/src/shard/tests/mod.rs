@@ -20,6 +20,7 @@ mod repair;
 mod skipping;
 mod stalls;
 mod streams;
+mod tiers;
 mod transactions;
 mod world;
 
@@ -54,6 +55,14 @@ impl Front for Echo {
     /// Assigns partitions 0 to 99 to shard 0, 100 to 199 to shard 1, and so on.
     fn local_shard(_: &(), partition: PartitionId) -> Option<ShardId> {
         Some(ShardId(u16::try_from(partition.index.0 / 100).ok()?))
+    }
+
+    fn tiered((): &(), _: PartitionId) -> Option<Tiered> {
+        tiers::HISTORY.get()
+    }
+
+    fn histories_changed((): &(), (): &()) -> Vec<PartitionId> {
+        tiers::HISTORY.get().map(|_| partition(0)).into_iter().collect()
     }
 
     /// Partition 9 rejects records with a timestamp in the future. The other partitions have no such limit.

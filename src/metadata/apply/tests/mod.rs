@@ -8,6 +8,7 @@ mod queues;
 mod quorum;
 mod random;
 mod reassignments;
+mod tiers;
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,7 @@
 //! Describes each of a cluster's problems in plain text, with the commands that fix it. This code does no I/O.
 
+#[cfg(feature = "remote")]
+pub mod bucket;
 mod damage;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -132,9 +134,10 @@ pub struct Facts<'a> {
 impl Facts<'_> {
     /// Returns the counts of unhealthy partitions, and the cluster's problems. The most severe problems come first.
     /// Within one severity, causes come before their effects.
-    pub fn diagnose(&self) -> (Health, Vec<Problem>) {
+    pub fn diagnose(&self, of_bucket: Option<Problem>) -> (Health, Vec<Problem>) {
         let mut problems: Vec<Problem> = self.nodes.iter().filter_map(|node| self.of_state(node)).collect();
         problems.extend(self.of_controller());
+        problems.extend(of_bucket);
         problems.extend(self.of_disks());
         problems.extend(self.of_removed());
         problems.extend(self.of_damage());
@@ -422,7 +425,7 @@ mod tests {
     fn problems(image: &Image, nodes: &[Node], has_controller: bool, survey: &Survey) -> Vec<Problem> {
         let addresses = &Addresses { admin: " --admin h:1".into(), bootstrap: " -b h:2".into() };
         let (_, problems) =
-            Facts { image, nodes, has_controller, waits_for: None, survey, addresses }.diagnose();
+            Facts { image, nodes, has_controller, waits_for: None, survey, addresses }.diagnose(None);
         #[cfg(feature = "cli")]
         for Remedy { command, .. } in problems.iter().flat_map(|problem| &problem.remedies) {
             if command.starts_with("highwater ") {

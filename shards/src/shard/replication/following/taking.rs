@@ -340,7 +340,12 @@ impl Replication {
 
     /// Empties the log, so that the next record gets offset `start`. That offset must not precede the log's current
     /// first offset. Returns whether the log changed.
-    fn begin_anew(&mut self, replicas: &mut Replicas, slot: Slot, start: Offset) -> bool {
+    pub(in super::super) fn begin_anew(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        start: Offset,
+    ) -> bool {
         let partition = &replicas.partitions[slot];
         let (log_start, end) = (partition.log_start(), partition.log_end());
         if start > log_start {

@@ -135,6 +135,11 @@ impl Replication {
         let job = self.repairs.job.as_mut().expect("the caller found it");
         let (slot, Asking { range, hears_all, resumes, .. }) =
             (job.slot, job.asking.take().expect("it asked"));
+        // Reads get these offsets from the bucket once the log starts after them.
+        let uploaded = replicas.partitions[slot].tiered.as_ref().map(|tiered| tiered.end.min(range.end));
+        if let Some(end) = uploaded.filter(|end| *end > range.start) {
+            return self.take_as_deleted(replicas, end);
+        }
         if hears_all && self.cut_uncommitted(replicas, slot, range.start) {
             return replicas.storage.cancel_rewrite();
         }

@@ -1,0 +1,126 @@
+//! Tests of replicas whose history is in a bucket. The test plays the metadata and the thread that reaches the bucket.
+
+use std::cell::Cell;
+
+use super::cluster::*;
+use super::harm::Harm;
+use super::world::*;
+use super::*;
+use crate::tier::{Job, Notice};
+
+thread_local! {
+    pub(super) static HISTORY: Cell<Option<Tiered>> = const { Cell::new(None) };
+}
+
+impl World {
+    /// Returns replicas with 40 records, which retention would delete at once.
+    fn tiered(replicas: &[NodeId]) -> Self {
+        HISTORY.set(Some(Tiered { is_copied: true, ..Tiered::default() }));
+        let mut world = Self::of(Kept::Segments, 40, replicas, |_| {});
+        world.state.config.log.retention_bytes = Some(0);
+        world.publish();
+        world.pass(SECOND);
+        world
+    }
+
+    fn upload(&mut self, offsets: std::ops::Range<u64>) {
+        let (start, end, last_epoch) =
+            (Offset(offsets.start), Offset(offsets.end), Some(self.state.leader_epoch));
+        HISTORY.set(HISTORY.get().map(|old| Tiered { start, end, last_epoch, newest_ms: 1000, ..old }));
+        for (node, _) in self.rigs.keys().copied().collect::<Vec<_>>() {
+            self.rig(node).revision += 1;
+            self.rig(node).delta(vec![], vec![]);
+        }
+        self.pass(SECOND);
+    }
+
+    /// Returns the job that `op` becomes at the leader, whose result then reaches the client.
+    fn job(&mut self, op: Op) -> Job {
+        let leader = self.leader();
+        let rig = self.rig(leader);
+        let worker = rig.op(0, Op::Tier(Box::new(Order::Survey)));
+        rig.answer(worker).unwrap();
+        let client = rig.op(0, op);
+        let Some(Answer::Tier(notice)) = rig.answer(worker) else { panic!("{:?}", rig.answer(client)) };
+        let Notice::Job(to, _, job) = *notice else { panic!("{notice:?}") };
+        rig.op(7, Op::Tier(Box::new(Order::Finish(to, Answer::Readable))));
+        assert!(matches!(rig.answer(client), Some(Answer::Readable)));
+        job
+    }
+}
+
+#[test]
+fn retention_keeps_what_is_not_uploaded_and_a_deletion_reaches_every_disk() {
+    let mut world = World::tiered(&ALL);
+    assert_eq!(ALL.map(|node| world.ends(node, 0).0), [0; 3]);
+    world.upload(0..25);
+    assert!(ALL.iter().all(|&node| (15..=25).contains(&world.ends(node, 0).0)));
+    assert!(matches!(world.job(world.deletion(33)), Job::Delete { before: Offset(33) }));
+    world.upload(33..33);
+    assert_eq!(ALL.map(|node| world.ends(node, 0).0), [33; 3]);
+}
+
+#[test]
+fn what_lies_before_the_local_log_goes_to_the_bucket() {
+    let mut world = World::tiered(&ALL);
+    world.upload(3..25);
+    world.lead(B);
+    world.pass(SECOND);
+    let locate = |at| Op::Locate { current_epoch: None, at };
+    assert!(
+        matches!(world.ask(B, locate(Locate::Earliest)), Answer::Located(Ok(Some(at))) if at.offset == Offset(3))
+    );
+    assert!(matches!(world.job(read(3, 0)), Job::Read { ends, .. } if ends.log_start == Offset(3)));
+    assert_eq!(world.consume_from(2), Err(PartitionError::OffsetOutOfRange));
+    assert_eq!(world.consume_from(25).unwrap().len(), 15);
+    assert!(matches!(world.job(locate(Locate::Timestamp(1000))), Job::Search { local: Ok(Some(_)), .. }));
+    assert!(matches!(world.job(locate(Locate::LargestTimestamp)), Job::Search { at_ms: 1000, .. }));
+    assert!(matches!(world.ask(B, locate(Locate::Timestamp(1001))), Answer::Located(Ok(None))));
+}
+
+#[test]
+fn a_replica_that_was_away_copies_only_the_local_tail() {
+    let mut world = World::tiered(&ALL);
+    world.crash(&[C]);
+    world.write_numbered(40..90);
+    world.upload(0..90);
+    world.start_up(&[C]);
+    world.pass(5 * SECOND);
+    assert!(world.state.isr.contains(&C) && world.replica(C, 0).bytes_written < 2000);
+}
+
+#[test]
+fn an_unclean_leader_begins_where_the_history_ends() {
+    for diverging in [0, 30] {
+        let mut world = World::tiered(&ALL);
+        world.crash(&[B, C]);
+        (0..diverging).for_each(|_| _ = world.produce(Acks::Leader, keyed("lost")));
+        world.pass(SECOND);
+        world.stop(&[A]);
+        world.start_up(&[B, C]);
+        world.lead(B);
+        world.pass(5 * SECOND);
+        world.write_numbered(40..55);
+        world.upload(0..50);
+        world.crash(&[B, C]);
+        world.start_fenced(A);
+        HISTORY.set(HISTORY.get().map(|old| Tiered { is_unclean: true, ..old }));
+        world.lead(A);
+        world.pass(2 * WAIT);
+        assert_eq!(world.produce(Acks::Leader, keyed("next")), Ok(50));
+    }
+}
+
+#[test]
+fn damage_that_the_bucket_has_is_no_loss() {
+    let mut world = World::tiered(&[A]);
+    world.state.config.log.retention_bytes = None;
+    world.publish();
+    world.upload(0..25);
+    world.harm_segment(A, &numbered(12), Harm::Record);
+    world.verify(&[A]);
+    world.pass(5 * SECOND);
+    assert_eq!(world.repair_stats(A).replicas, []);
+    assert!(matches!(world.job(read(12, 0)), Job::Read { .. }));
+    assert_eq!(world.consume_from(25).unwrap().len(), 15);
+}

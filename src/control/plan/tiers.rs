@@ -1,0 +1,46 @@
+//! Plans what concerns tiered storage. This module runs on the control core and does no I/O.
+
+use highwater_metadata::image::Topic;
+use highwater_metadata::tiers::Change;
+use highwater_metadata::topic_config::{REMOTE, change as changed, inherited, is_tiered, whole_log};
+
+use super::*;
+
+pub(super) fn change(plan: &mut Plan, change: &Change, image: &Image) {
+    match check_level(FeatureLevel::TIERS, "tiered storage", image) {
+        Ok(()) => {
+            plan.push(Command::Tier(change.clone()), vec![0], 0);
+            plan.raise_level(std::iter::once(FeatureLevel::TIERS), image);
+        }
+        Err(refusal) => plan.refuse(0, refusal),
+    }
+}
+
+/// Checks what applying cannot, because it depends on this node's configuration. `old` are the topic's settings.
+pub(super) fn check_changes(
+    old: &BTreeMap<String, String>,
+    changes: &[ConfigChange],
+    basis: &Basis<'_>,
+) -> Result<(), Refusal> {
+    if is_tiered(old) || changes.iter().all(|change| change.key != REMOTE) {
+        return Ok(());
+    }
+    let config = changed(old, changes, |name| inherited(name, basis.image, basis.defaults))?;
+    let topic = Topic {
+        id: TopicId::default(),
+        name: "".into(),
+        partitions: Default::default(),
+        config: config.into(),
+    };
+    let rule = if !is_tiered(&topic.config) {
+        return Ok(());
+    } else if whole_log(&topic, basis.image, basis.defaults).compact {
+        "a compacted topic cannot be tiered, because old values and deleted keys would stay in the bucket"
+            .into()
+    } else if !basis.defaults.has_bucket {
+        format!("node {} has no bucket: set `storage.remote.url` on every node", basis.node)
+    } else {
+        return Ok(());
+    };
+    Err(InvalidSetting::Value { name: REMOTE, value: "true".into(), rule }.into())
+}

@@ -1,0 +1,195 @@
+//! Restores a cluster from its bucket: the histories, then the metadata as from a backup, then the offsets of groups.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use highwater_shards::ids::NodeId;
+use highwater_tier::{Restore, Tier, World as _};
+use serde::{Deserialize, Serialize};
+
+use super::Node;
+use crate::kafka::errors::ErrorCode;
+use crate::kafka::messages::groups::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use crate::metadata::request::Request;
+use crate::metadata::services::Purpose;
+use crate::metadata::slots::{is_internal, new_offsets_topic};
+use crate::runtime::restore::{Restored, restore};
+use crate::runtime::{Command, NodeClient};
+
+const CALL_TIME: Duration = Duration::from_secs(10);
+/// How often a commit is tried while its coordinator is not ready, and the pause in between.
+const TRIES: u32 = 150;
+const PAUSE: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Orders {
+    /// Without it the report only says what would be done.
+    pub apply: bool,
+    /// Whether to go on although the old cluster may still run.
+    pub force: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub cluster_id: String,
+    pub silent_seconds: i64,
+    pub may_live: bool,
+    pub tiered: Vec<Tiered>,
+    /// The topics that come back without records.
+    pub empty: Vec<String>,
+    pub users: usize,
+    pub acls: usize,
+    pub groups: usize,
+    pub missing: Vec<String>,
+    pub done: Option<Restored>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Tiered {
+    pub name: String,
+    pub partitions: usize,
+    pub offsets: u64,
+    pub bytes: u64,
+}
+
+pub(super) async fn run(tier: &Rc<Tier<Node>>, orders: Orders) -> Result<Report, String> {
+    let plan = tier.plan_restore().await.map_err(|fault| fault.to_string())?;
+    let image = &plan.image;
+    let is_empty = |topic: &&std::sync::Arc<_>| {
+        Purpose::of(topic).is_none()
+            && !is_internal(&topic.name)
+            && !image.tiers.shelves.contains_key(&topic.id)
+    };
+    let tiered = plan.topics.iter().map(|of| Tiered {
+        name: of.name.clone(),
+        partitions: of.partitions,
+        offsets: of.offsets,
+        bytes: of.bytes,
+    });
+    let mut report = Report {
+        cluster_id: image.cluster_id.to_string(),
+        silent_seconds: plan.silent_ms / 1000,
+        may_live: plan.may_live,
+        tiered: tiered.collect(),
+        empty: image.topics().filter(is_empty).map(|topic| topic.name.to_string()).collect(),
+        users: image.security.users.len(),
+        acls: image.security.acls.len(),
+        groups: plan.offsets.len(),
+        missing: plan.missing.clone(),
+        done: None,
+    };
+    if orders.apply {
+        if plan.may_live && !orders.force {
+            return Err(format!(
+                "cluster {} wrote to the bucket {} s ago and may still run: stop it, or add --force if it is gone",
+                report.cluster_id, report.silent_seconds
+            ));
+        }
+        report.done = Some(apply(tier, &plan).await?);
+    }
+    Ok(report)
+}
+
+async fn apply(tier: &Tier<Node>, plan: &Restore) -> Result<Restored, String> {
+    let (node, stopping) = (&tier.world, "the node is stopping");
+    tier.await_topics(plan).await.map_err(|fault| fault.to_string())?;
+    let mut done = restore(&plan.image, &node.commands.upgrade().ok_or(stopping)?).await.ok_or(stopping)?;
+    let (mut clients, mut is_whole) = (BTreeMap::new(), true);
+    for (group, offsets) in &plan.offsets {
+        let of_topic = |((name, index), offset): (&(String, u32), &u64)| OffsetCommitRequestTopic {
+            name: name.clone(),
+            partitions: vec![OffsetCommitRequestPartition {
+                partition_index: index.cast_signed(),
+                committed_offset: offset.cast_signed(),
+                ..Default::default()
+            }],
+        };
+        let mut topics: Vec<OffsetCommitRequestTopic> = offsets.iter().map(of_topic).collect();
+        topics.dedup_by(|later, first| {
+            later.name == first.name && (first.partitions.append(&mut later.partitions), true).1
+        });
+        match commit(
+            node,
+            &mut clients,
+            OffsetCommitRequest { group_id: group.clone(), topics, ..Default::default() },
+        )
+        .await
+        {
+            Ok(()) => done.restored.entry("group".into()).or_default().push(group.clone()),
+            Err(why) => {
+                done.failures.push(format!("group {group}: {why}"));
+                is_whole = false;
+                break;
+            }
+        }
+    }
+    // After the takeover, a second attempt would find nothing to restore.
+    let image = node.image();
+    is_whole &= plan.image.security.users.keys().all(|name| image.security.users.contains_key(name))
+        && image.security.acls.len() >= plan.image.security.acls.len();
+    match is_whole {
+        true => done.failures.extend(tier.take_over(plan).await.err().map(|fault| fault.to_string())),
+        false => done.failures.push("the bucket is not taken over yet: run this again".into()),
+    }
+    Ok(done)
+}
+
+async fn commit(
+    node: &Node,
+    clients: &mut BTreeMap<NodeId, NodeClient>,
+    request: OffsetCommitRequest,
+) -> Result<(), String> {
+    let mut why = String::from("it has no coordinator");
+    for tried in 0..TRIES {
+        if tried > 0 {
+            node.sleep(PAUSE).await;
+        }
+        let image = node.image();
+        let Some(coordinator) = image.slot_of_group(&request.group_id).and_then(|slot| slot.coordinator)
+        else {
+            let create = Request::CreateTopics {
+                topics: vec![new_offsets_topic(&image)],
+                validate_only: false,
+                timeout: CALL_TIME,
+            };
+            node.command(|reply| Command::Request { request: create, reply }).await;
+            continue;
+        };
+        let way = match clients.remove(&coordinator) {
+            Some(client) => Ok(client),
+            None => Err(node
+                .command(|reply| Command::Connect { node: coordinator, reply })
+                .await
+                .ok_or("the node is stopping")?),
+        };
+        let request = request.clone();
+        let call = move || {
+            let mut client = way.or_else(|route| route.into_client(coordinator, CALL_TIME))?;
+            client.call(2, &request).map(|answer| (client, answer))
+        };
+        match tokio::task::spawn_blocking(call).await.map_err(|error| error.to_string())? {
+            Ok((client, answer)) => {
+                clients.insert(coordinator, client);
+                match answer
+                    .topics
+                    .iter()
+                    .flat_map(|topic| &topic.partitions)
+                    .map(|of| of.error_code)
+                    .find(|code| *code != 0)
+                {
+                    None => return Ok(()),
+                    Some(code) if code == ErrorCode::UnknownMemberId.wire() => {
+                        return Err("it has members: stop them".into());
+                    }
+                    Some(code) => why = format!("its coordinator answers with error {code}"),
+                }
+            }
+            Err(failure) => why = failure.to_string(),
+        }
+    }
+    Err(why)
+}

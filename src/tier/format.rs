@@ -1,0 +1,209 @@
+//! The names and contents of objects.
+//!
+//! | name | content |
+//! |---|---|
+//! | `owners/GENERATION.CLUSTER` | the time of the cluster's last sign of life |
+//! | `clusters/CLUSTER/manifest-REVISION` | a snapshot of the metadata |
+//! | `clusters/CLUSTER/offsets-NODE` | the offsets of the groups that the node coordinates |
+//! | `topics/TOPIC-REVISION/NUMBER` | for each partition its batches and their [`Index`], or a page; the list of these parts; its length in 4 bytes |
+//!
+//! The metadata holds the checksum of each index and page, and an index that of each chunk of batches. So every byte that
+//! is read is checked, also the offsets and epochs that a batch's own checksum leaves out.
+
+use bytes::Bytes;
+use crc_fast::CrcAlgorithm;
+use highwater_metadata::envelope::{self, Schema};
+use highwater_metadata::tiers::{Extent, Folder, Part, Span};
+use highwater_shards::batch::{self, BatchHeader};
+use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex, ProducerId};
+use highwater_shards::transaction::Aborted;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::Fault;
+
+pub const INDEX: Schema = Schema { name: "index of batches", kind: 32, schema: 1 };
+pub const PAGE: Schema = Schema { name: "page of spans", kind: 33, schema: 1 };
+pub const PARTS: Schema = Schema { name: "parts of an object", kind: 34, schema: 1 };
+pub const OFFSETS: Schema = Schema { name: "offsets of groups", kind: 35, schema: 1 };
+pub const SIGN: Schema = Schema { name: "claim to a bucket", kind: 36, schema: 1 };
+pub const TOPICS: &str = "topics";
+
+/// As on disk, a timestamp that is further ahead does not count for retention.
+const AHEAD_MS_MAX: i64 = 60 * 60 * 1000;
+
+pub fn folder_name(Folder(topic, since): Folder) -> String {
+    format!("{TOPICS}/{:032x}-{since}", topic.0)
+}
+
+pub fn object_name(folder: Folder, object: u64) -> String {
+    format!("{}/{object:016x}", folder_name(folder))
+}
+
+pub fn cluster_folder(cluster: &str) -> String {
+    format!("clusters/{cluster}")
+}
+
+/// Returns the revision of a manifest, or `None` if this is not the name of one.
+pub fn manifest_revision(name: &str) -> Option<u64> {
+    name.rsplit_once("/manifest-")?.1.parse().ok()
+}
+
+pub fn checksum(bytes: &[u8]) -> u32 {
+    crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes) as u32
+}
+
+pub fn open<T: DeserializeOwned>(schema: Schema, name: &str, bytes: &[u8]) -> Result<T, Fault> {
+    envelope::open(schema, bytes).map_err(|error| Fault::Other(format!("the object {name}: {error}")))
+}
+
+/// Whole batches that are downloaded together.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Chunk {
+    pub end: Offset,
+    pub len: u32,
+    pub crc: u32,
+    pub newest_ms: i64,
+}
+
+/// What a reader needs to know of a span's batches.
+#[derive(Default, Debug, Serialize, Deserialize)]
+pub struct Index {
+    pub chunks: Vec<Chunk>,
+    /// Each leader epoch with its first offset in the span.
+    pub epochs: Vec<(LeaderEpoch, Offset)>,
+    /// Each aborted transaction's producer, its first offset, and the end of its last batch in the span.
+    pub aborted: Vec<(ProducerId, Offset, Offset)>,
+}
+
+impl Index {
+    /// Returns the chunks of `span` with their places.
+    pub fn placed(&self, span: &Span) -> impl Iterator<Item = (&Chunk, Extent)> {
+        let object = span.extent.object;
+        self.chunks.iter().scan(span.extent.at - span.bytes, move |at, chunk| {
+            *at += u64::from(chunk.len);
+            Some((chunk, Extent { object, at: *at - u64::from(chunk.len), len: chunk.len, crc: chunk.crc }))
+        })
+    }
+}
+
+/// Splits a chunk into its batches, each with its offsets.
+pub fn batches(chunk: &[u8]) -> impl Iterator<Item = (BatchHeader, std::ops::Range<Offset>, &[u8])> {
+    let mut rest = chunk;
+    std::iter::from_fn(move || {
+        let header = batch::parse_header(rest).ok()?;
+        let (base, batch) = (header.base()?, rest.split_off(..header.len as usize)?);
+        Some((header, base..base.plus(header.offsets()), batch))
+    })
+}
+
+/// Puts an object together.
+pub struct Writer {
+    bytes: Vec<u8>,
+    chunk_bytes: u32,
+    pub parts: Vec<Part>,
+    /// The partition whose batches are being added.
+    index: Index,
+}
+
+impl Writer {
+    pub fn new(capacity: usize, chunk_bytes: u32) -> Self {
+        Self { bytes: Vec::with_capacity(capacity), chunk_bytes, parts: Vec::new(), index: Index::default() }
+    }
+
+    pub fn size(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+
+    /// Adds the result of a `read_committed` read, and returns the offset after it.
+    pub fn add(&mut self, records: &[Bytes], aborted: &[Aborted]) -> Option<Offset> {
+        let (Index { chunks, epochs, aborted: known }, mut end) = (&mut self.index, None);
+        let mut open: Vec<Aborted> = aborted.to_vec();
+        for (header, offsets, batch) in records.iter().flat_map(|batch| batches(batch)) {
+            if chunks.last().is_none_or(|chunk| chunk.len >= self.chunk_bytes) {
+                chunks.push(Chunk { end: offsets.end, len: 0, crc: 0, newest_ms: i64::MIN });
+            }
+            let chunk = chunks.last_mut()?;
+            (chunk.end, chunk.len) = (offsets.end, chunk.len + header.len);
+            if header.records > 0 {
+                chunk.newest_ms = chunk.newest_ms.max(batch::max_timestamp_ms(&header, batch));
+            }
+            let epoch = LeaderEpoch::from_wire(header.leader_epoch).unwrap_or_default();
+            if epochs.last().is_none_or(|(last, _)| *last < epoch) {
+                epochs.push((epoch, offsets.start));
+            }
+            let producer = header.transactional().map(|producer| producer.id);
+            if let Some(at) =
+                open.iter().position(|of| Some(of.producer) == producer && of.first <= offsets.start)
+            {
+                let Aborted { producer, first } = open[at];
+                match known
+                    .iter_mut()
+                    .rfind(|(of, ..)| *of == producer)
+                    .filter(|(_, begun, _)| *begun == first)
+                {
+                    Some((.., last)) => *last = offsets.end,
+                    None => known.push((producer, first, offsets.end)),
+                }
+                if header.attributes.is_control() {
+                    open.remove(at);
+                }
+            }
+            self.bytes.extend_from_slice(batch);
+            end = Some(offsets.end);
+        }
+        end
+    }
+
+    /// Ends the batches of one partition, which continue its history at `base`.
+    pub fn close(&mut self, (index, epoch): (PartitionIndex, LeaderEpoch), base: Offset, wall_ms: i64) {
+        let mut own = std::mem::take(&mut self.index);
+        let (Some(last), Some(oldest), Some(latest)) =
+            (own.chunks.last(), own.epochs.first(), own.epochs.last())
+        else {
+            return;
+        };
+        let mut span = Span {
+            base,
+            end: last.end,
+            newest_ms: i64::MIN,
+            epochs: (oldest.0, latest.0),
+            ..Span::default()
+        };
+        for chunk in own.chunks.iter_mut().rev() {
+            let end = self.bytes.len() - span.bytes as usize;
+            chunk.crc = checksum(&self.bytes[end - chunk.len as usize..end]);
+            span.bytes += u64::from(chunk.len);
+            span.newest_ms = span.newest_ms.max(chunk.newest_ms);
+        }
+        let is_plausible = (0..=wall_ms.saturating_add(AHEAD_MS_MAX)).contains(&span.newest_ms);
+        span.aged_ms = if is_plausible { span.newest_ms } else { wall_ms };
+        span.extent = self.put(INDEX, &own);
+        self.parts.push(Part { index, epoch, span });
+    }
+
+    /// Adds a page that stands for `spans`.
+    pub fn fold(&mut self, (index, epoch): (PartitionIndex, LeaderEpoch), spans: &[Span]) {
+        let mut page =
+            Span { level: spans[0].level + 1, extent: self.put(PAGE, &spans), bytes: 0, ..spans[0] };
+        for span in spans {
+            (page.end, page.epochs.1, page.bytes) = (span.end, span.epochs.1, page.bytes + span.bytes);
+            (page.newest_ms, page.aged_ms) =
+                (page.newest_ms.max(span.newest_ms), page.aged_ms.max(span.aged_ms));
+        }
+        self.parts.push(Part { index, epoch, span: page });
+    }
+
+    fn put(&mut self, schema: Schema, body: &impl Serialize) -> Extent {
+        let (at, sealed) = (self.size(), envelope::seal(schema, body));
+        self.bytes.extend_from_slice(&sealed);
+        Extent { object: 0, at, len: sealed.len() as u32, crc: checksum(&sealed) }
+    }
+
+    pub fn finish(mut self) -> (Bytes, Vec<Part>) {
+        let parts = std::mem::take(&mut self.parts);
+        let len = self.put(PARTS, &parts).len;
+        self.bytes.extend_from_slice(&len.to_le_bytes());
+        (self.bytes.into(), parts)
+    }
+}

@@ -1,0 +1,183 @@
+//! The invariants of the simulation.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use highwater_metadata::image::Image;
+use highwater_metadata::snapshot;
+use highwater_metadata::tiers::{PAGE_SPANS, Span};
+use highwater_metadata::topic_config::{TopicDefaults, whole_log};
+use highwater_shards::batch::parse_header;
+use highwater_shards::ids::{Offset, PartitionId};
+use highwater_shards::mail::{Answer, PartitionError};
+use highwater_shards::tier::Job;
+use highwater_shards::transaction::ledger::CommittedFilter;
+
+use super::cluster::{Batch, Cluster};
+use crate::format::{self, PAGE, TOPICS, cluster_folder, manifest_revision, object_name};
+
+impl Cluster {
+    pub fn put(&mut self, name: &str, bytes: &Bytes) {
+        let before = self.objects.insert(name.into(), bytes.clone());
+        assert!(
+            !name.starts_with(TOPICS) || before.is_none_or(|before| before == bytes),
+            "{name} is used twice"
+        );
+    }
+
+    pub fn delete(&mut self, names: &[String]) {
+        let mut needed = self.needed(&self.image);
+        needed.extend(self.manifest().iter().flat_map(|manifest| self.needed(manifest)));
+        for name in names {
+            assert!(!needed.contains(name), "{name} is deleted and still needed");
+            self.objects.remove(name);
+        }
+    }
+
+    /// Returns the newest manifest of the cluster.
+    pub fn manifest(&self) -> Option<Image> {
+        let folder = cluster_folder(&self.image.cluster_id);
+        let (_, bytes) = self
+            .objects
+            .iter()
+            .rfind(|(name, _)| name.starts_with(&folder) && manifest_revision(name).is_some())?;
+        Some(snapshot::decode(bytes).unwrap())
+    }
+
+    /// Returns the objects that the histories of `image` refer to, and checks that they exist.
+    pub fn needed(&self, image: &Image) -> BTreeSet<String> {
+        let mut names = BTreeSet::new();
+        for shelf in image.tiers.shelves.values() {
+            let mut spans: Vec<Span> =
+                shelf.histories.values().flat_map(|history| history.spans.clone()).collect();
+            while let Some(Span { extent, level, .. }) = spans.pop() {
+                let name = object_name(shelf.folder, extent.object);
+                let bytes = self.objects.get(&name).unwrap_or_else(|| panic!("{name} is needed and missing"));
+                if level > 0 {
+                    let page = &bytes[extent.at as usize..][..extent.len as usize];
+                    spans.extend(format::open::<Vec<Span>>(PAGE, &name, page).unwrap());
+                }
+                names.insert(name);
+            }
+        }
+        names
+    }
+
+    /// Checks that histories only grow by committed records, and lose only what retention or a client gives up.
+    pub fn check_change(&self, before: &Image) {
+        for partition in self.image.histories_changed_since(before) {
+            let (Some(key), Some((_, new))) = (self.key(partition), self.image.history(partition)) else {
+                continue;
+            };
+            let (old, truth) = (
+                before.history(partition).map(|(_, old)| old),
+                self.truth.get(&key).map_or(&[][..], Vec::as_slice),
+            );
+            let deleted = self.deleted.get(&key).copied().unwrap_or_default();
+            assert!(
+                old.is_none_or(|old| old.start <= new.start && old.end() <= new.end()),
+                "a history goes back"
+            );
+            let is_whole = |pair: &[Span]| {
+                pair[0].end == pair[1].base || (pair[0].end < pair[1].base && pair[1].base <= new.start)
+            };
+            assert!(new.spans.windows(2).all(is_whole), "spans overlap or leave a gap");
+            assert!(new.spans.len() <= 12 * PAGE_SPANS, "the metadata grows with each upload");
+            if let Some(last) = new.spans.last().filter(|last| last.end > deleted) {
+                let is_last = |batch: &Batch| (batch.end, batch.epoch) == (last.end, last.epochs.1);
+                assert!(truth.iter().any(is_last), "a history has records that are not committed");
+            }
+            let log = whole_log(
+                self.image.topic_by_id(partition.topic).unwrap(),
+                &self.image,
+                &TopicDefaults::default(),
+            );
+            let from = old.map_or(Offset::ZERO, |old| old.start).max(deleted);
+            let mut gone =
+                truth.iter().filter(|batch| batch.end > from && batch.base < new.start && from < new.start);
+            let left: usize =
+                truth.iter().filter(|batch| batch.base >= new.start).map(|batch| batch.bytes.len()).sum();
+            let is_old = |batch: &Batch| log.retention_ms.is_some_and(|ms| batch.at_ms + ms <= self.wall_ms);
+            let is_too_much = log.retention_bytes.is_some_and(|most| left as u64 >= most);
+            assert!(is_too_much || gone.all(is_old), "records are lost from {from} to {}", new.start);
+        }
+    }
+
+    /// Checks that each record is in the bucket or on the disk of every replica.
+    pub fn check_logs(&self) {
+        for (partition, log) in self.nodes.values().flat_map(|node| &node.logs) {
+            let Some(tiered) = self.image.tiered(*partition) else { continue };
+            assert!(log.start <= tiered.end, "a disk has dropped records that are not uploaded");
+        }
+    }
+
+    /// Checks that the bucket holds what is needed and nothing else.
+    pub fn check_tidy(&self) {
+        let (tiers, needed, folder) =
+            (&self.image.tiers, self.needed(&self.image), cluster_folder(&self.image.cluster_id));
+        let is_own = |name: &&String| name.starts_with(&folder) || name.ends_with(&*self.image.cluster_id);
+        let left =
+            Vec::from_iter(self.objects.keys().filter(|name| !needed.contains(*name) && !is_own(name)));
+        assert!(left.is_empty(), "objects are left over: {left:?}");
+        assert!(
+            tiers.intents.is_empty() && tiers.garbage.is_empty(),
+            "{:?} {:?}",
+            tiers.intents,
+            tiers.garbage
+        );
+        assert_eq!(self.objects.keys().filter(|name| manifest_revision(name).is_some()).count(), 1);
+    }
+
+    /// Checks the answer to a job that began when the history started at `start`. Returns whether it is no refusal.
+    pub fn check_answer(&self, partition: PartitionId, start: Offset, job: &Job, answer: &Answer) -> bool {
+        let Some(truth) = self.key(partition).and_then(|key| self.truth.get(&key)) else { return false };
+        let tiered = self.image.tiered(partition).unwrap();
+        match (job, answer) {
+            (Job::Read { from, .. }, Answer::Read(Ok(out))) => {
+                let (expected, mut filter) =
+                    (truth.iter().filter(|batch| batch.end > *from), CommittedFilter::new(&out.aborted));
+                assert!(!out.records.is_empty() && expected.clone().count() >= out.records.len());
+                for (found, expected) in out.records.iter().zip(expected) {
+                    assert_eq!(*found, expected.bytes, "a read at {from} returns other bytes");
+                    let is_visible = !expected.is_marker && expected.aborted.is_none();
+                    assert_eq!(
+                        filter.delivers(&parse_header(found).unwrap()),
+                        is_visible,
+                        "a transaction at {}",
+                        expected.base
+                    );
+                }
+            }
+            (Job::Read { from, .. }, Answer::Read(Err(refusal)))
+                if refusal.error == PartitionError::OffsetOutOfRange =>
+            {
+                assert!(*from < tiered.start, "a record that exists is out of range");
+            }
+            (Job::Search { .. } | Job::EpochEnd { .. }, _) if start < tiered.start => return false,
+            (Job::Search { at_ms, below, .. }, Answer::Located(Ok(found))) => {
+                let first = truth
+                    .iter()
+                    .find(|batch| batch.end > start && batch.at_ms >= *at_ms)
+                    .map(|batch| batch.base.max(start));
+                assert_eq!(
+                    found.map(|found| found.offset),
+                    first.filter(|first| first < below),
+                    "a search by time"
+                );
+            }
+            (Job::EpochEnd { local }, Answer::EpochEnd(Ok(Some(found)))) => {
+                let next = truth
+                    .iter()
+                    .find(|batch| batch.end > start && batch.epoch > local.epoch)
+                    .map(|batch| batch.base.max(start));
+                assert_eq!(
+                    found.end.min(local.end),
+                    next.unwrap_or(local.end).min(local.end),
+                    "the end of an epoch"
+                );
+            }
+            _ => return false,
+        }
+        true
+    }
+}

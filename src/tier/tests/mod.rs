@@ -1,0 +1,231 @@
+//! A simulation of three nodes and a bucket, and the known traps of tiered storage as scenarios in it.
+//!
+//! `SEEDS=FIRST..END cargo test -p highwater-tier` runs other seeds.
+
+mod checker;
+mod cluster;
+mod driver;
+mod executor;
+mod outside;
+
+use highwater_metadata::command::Command;
+use highwater_metadata::tiers::{Change, History, Part};
+use highwater_shards::ids::{Offset, PartitionId};
+use highwater_shards::tier::Job;
+
+use self::cluster::NODES;
+use self::driver::{Driver, SECOND, read};
+use crate::format::TOPICS;
+
+const BYTES: (&str, &str) = ("retention.bytes", "20000");
+
+impl Driver {
+    fn history(&self, partition: PartitionId) -> History {
+        self.sim
+            .cluster()
+            .image
+            .history(partition)
+            .map(|(_, history)| History::clone(history))
+            .unwrap_or_default()
+    }
+
+    fn problem(&self) -> String {
+        self.tiers[&NODES[0]].status().problem.unwrap_or_default()
+    }
+}
+
+/// Returns a cluster with one partition that has had records for so many seconds.
+fn loaded(settings: &[(&str, &str)], seconds: u32) -> (Driver, PartitionId) {
+    let mut driver = Driver::new(1);
+    let partition = driver.create("t", 1, settings);
+    driver.run(seconds * SECOND, 100);
+    (driver, partition)
+}
+
+#[test]
+fn the_rules_hold_under_faults() {
+    let seeds = std::env::var("SEEDS").unwrap_or("0..24".into());
+    let (first, end) = seeds.split_once("..").unwrap();
+    for seed in first.parse().unwrap()..end.parse::<u64>().unwrap() {
+        println!("seed {seed}");
+        let (mut driver, is_unclean) = (Driver::new(seed), seed % 3 == 2);
+        let unclean = ("unclean.leader.election.enable", if is_unclean { "true" } else { "false" });
+        driver.create("all", 3, &[unclean]);
+        driver.create("sized", 2, &[BYTES, unclean]);
+        driver.create("aged", 2, &[("retention.ms", "45000"), unclean]);
+        let doomed = driver.create("doomed", 2, &[unclean]).topic;
+        driver.sim.cluster().has_transactions = !is_unclean;
+        for round in 0..3 {
+            driver.run(2 * SECOND, 50);
+            (driver.has_accidents, driver.sim.cluster().has_faults) = (true, true);
+            driver.run(50 * SECOND, 50);
+            match (round, seed % 3) {
+                (0, 1) => drop(driver.restore()),
+                (1, _) => drop(driver.sim.cluster().apply(Command::DeleteTopics(vec![doomed]))),
+                _ => {}
+            }
+            // The producer of a transaction that the restore has cut does not come back.
+            driver.sim.cluster().has_transactions &= seed % 3 == 0;
+        }
+        assert!(driver.answers.get() > 50, "too little was read");
+        driver.finish();
+    }
+}
+
+#[test]
+fn uploads_that_fail_count_for_no_retention_and_say_when_the_disk_is_full() {
+    let (mut driver, partition) = loaded(&[BYTES], 20);
+    driver.sim.cluster().refuses = Some(TOPICS);
+    driver.run(5 * SECOND, 100);
+    let before = driver.history(partition);
+    driver.run(60 * SECOND, 100);
+    assert!(before.start > Offset::ZERO && before == driver.history(partition));
+    for status in [driver.tiers[&NODES[0]].status(), driver.tiers[&NODES[1]].status()] {
+        let expected = (1 << 20) * 65 / status.backlog_bytes;
+        assert!(
+            (expected * 3 / 4..expected * 5 / 4).contains(&status.full_in_seconds.unwrap()),
+            "{status:?}"
+        );
+    }
+    assert_eq!(driver.problem(), "uploads fail: it is full");
+    driver.finish();
+}
+
+#[test]
+fn new_leaders_and_spans_of_several_epochs_count_each_byte_once() {
+    let (mut driver, partition) = loaded(&[BYTES], 10);
+    for node in NODES.repeat(3) {
+        driver.sim.cluster().is_bucket_away = node != NODES[0];
+        driver.kill(node);
+        driver.run(SECOND, 100);
+        driver.start(node);
+        driver.run(SECOND, 100);
+    }
+    driver.finish();
+    let history = driver.history(partition);
+    assert!(history.spans.iter().any(|span| span.epochs.0 < span.epochs.1));
+    assert!((20_000..20_000 + history.spans[0].bytes).contains(&history.bytes()));
+}
+
+#[test]
+fn a_deposed_leader_leaves_no_orphan_and_its_successor_goes_on_where_the_history_ends() {
+    for ms in (0..300).step_by(7) {
+        let (mut driver, _) = loaded(&[], 4);
+        driver.sim.executor.run(SECOND / 1000 * ms);
+        driver.cut_off(NODES[0], true);
+        driver.run(4 * SECOND, 100);
+        driver.finish();
+    }
+}
+
+#[test]
+fn a_span_counts_once_and_only_from_the_leader() {
+    let (mut driver, partition) = loaded(&[], 5);
+    driver.run(3 * SECOND, 0);
+    let (before, mut cluster) = (driver.history(partition), driver.sim.cluster());
+    let (folder, last) = (cluster.image.history(partition).unwrap().0, *before.spans.last().unwrap());
+    let next = highwater_metadata::tiers::Span { base: last.end, end: last.end.plus(1), ..last };
+    for (node, span) in [(NODES[0], last), (NODES[1], next)] {
+        let intent = highwater_metadata::tiers::Intent { node, nonce: 0, topic: partition.topic, folder };
+        let (object, part) =
+            (cluster.image.tiers.object_next, Part { index: partition.index, epoch: last.epochs.1, span });
+        cluster.apply(Command::Tier(Change::Begin(intent)));
+        cluster.apply(Command::Tier(Change::Commit(object, vec![part])));
+    }
+    cluster.apply(Command::Tier(Change::Commit(last.extent.object, Vec::new())));
+    drop(cluster);
+    assert_eq!(driver.history(partition), before);
+    driver.finish();
+}
+
+#[test]
+fn uploads_go_on_after_retention_or_a_deletion_has_emptied_the_history() {
+    let (mut driver, partition) = loaded(&[("retention.ms", "5000")], 5);
+    driver.run(10 * SECOND, 0);
+    assert_eq!(driver.history(partition).spans, []);
+    driver.sim.cluster().is_bucket_away = true;
+    driver.run(2 * SECOND, 100);
+    let before = Offset(driver.sim.cluster().nodes[&NODES[0]].logs[&partition].committed.0 - 1);
+    driver.ask(NODES[0], partition, Job::Delete { before });
+    driver.run(SECOND, 100);
+    driver.heal();
+    driver.run(3 * SECOND, 100);
+    assert!(driver.history(partition).start >= before && !driver.history(partition).spans.is_empty());
+    driver.finish();
+}
+
+#[test]
+fn a_restore_has_the_objects_that_no_manifest_names_and_the_offsets_of_groups() {
+    let (mut driver, partition) = loaded(&[BYTES], 15);
+    driver.sim.cluster().refuses = Some("manifest");
+    driver
+        .sim
+        .cluster()
+        .offsets
+        .insert("g".into(), [(("t".into(), 0), 1 << 40), (("gone".into(), 0), 1)].into());
+    driver.run(30 * SECOND, 100);
+    let (end, saved) = (driver.history(partition).end(), driver.sim.cluster().manifest().unwrap());
+    assert!(saved.tiered(partition).unwrap().end < driver.history(partition).start);
+    let plan = driver.restore();
+    assert!(Vec::from_iter(plan.offsets["g"].values()).eq(&[&end.0]));
+    driver.run(5 * SECOND, 100);
+    driver.finish();
+}
+
+#[test]
+fn a_restore_names_what_is_missing_and_a_second_cluster_writes_nothing() {
+    let (mut driver, partition) = loaded(&[], 5);
+    driver.run(3 * SECOND, 0);
+    let (lost, folder) =
+        (driver.history(partition).spans[1], driver.sim.cluster().image.history(partition).unwrap().0);
+    driver.sim.cluster().objects.remove(&crate::format::object_name(folder, lost.extent.object));
+    driver.ask(NODES[0], partition, read(lost.base, 1));
+    driver.sim.executor.run(SECOND / 10);
+    assert!(
+        driver
+            .problem()
+            .starts_with(&format!("t/0 cannot be read at offset {}: the bucket has no", lost.base))
+    );
+    driver.found("second");
+    let before = driver.sim.cluster().objects.clone();
+    let plan = driver.block_on(async |tier| tier.plan_restore().await).unwrap();
+    assert!(plan.may_live && plan.missing.len() == 1);
+    assert!(plan.missing[0].starts_with(&format!("t/0, offsets {} to {}", lost.base, lost.end.0 - 1)));
+    driver.create("other", 1, &[]);
+    driver.run(10 * SECOND, 100);
+    assert!(driver.problem().starts_with("the prefix belongs to cluster \"first\""));
+    assert!(driver.sim.cluster().objects == before);
+}
+
+#[test]
+fn a_long_history_keeps_the_metadata_small_and_is_read_with_few_requests() {
+    let mut driver = Driver::with(1, SECOND, 64);
+    let partition = driver.create("t", 1, &[]);
+    driver.sim.cluster().has_transactions = true;
+    driver.run(200 * SECOND, 100);
+    driver.run(20 * SECOND, 0);
+    let history = driver.history(partition);
+    assert!(history.spans.iter().any(|span| span.level == 2) && history.spans.len() < 64);
+    driver.sim.executor.run(SECOND / 20);
+    let before = driver.sim.cluster().requests;
+    driver.ask(NODES[1], partition, read(Offset(history.end().0 / 3), 1));
+    driver.sim.executor.run(SECOND / 5);
+    assert!(
+        driver.answers.get() == 1 && driver.sim.cluster().requests - before < 24,
+        "indexes beyond the read-ahead are read"
+    );
+    driver.ask(NODES[0], partition, Job::Delete { before: Offset(history.end().0 - 9) });
+    driver.finish();
+    assert!(driver.history(partition).spans.len() < 10);
+}
+
+#[test]
+fn many_quiet_partitions_and_topics_make_few_requests() {
+    for (topics, partitions) in [(1, 600), (600, 1)] {
+        let mut driver = Driver::with(1, 20 * SECOND, 16 << 20);
+        (0..topics).for_each(|number| _ = driver.create(&format!("t{number}"), partitions, &[]));
+        driver.run(45 * SECOND, 2);
+        let cluster = driver.sim.cluster();
+        assert!(cluster.requests < 45 * 3 && cluster.image.tiers.object_next > 3, "{}", cluster.requests);
+    }
+}

@@ -1,0 +1,274 @@
+//! Uploads the stable records of the partitions that this node leads.
+//!
+//! An object holds partitions of one topic only, so that its records expire together and go with their topic. A *lane*
+//! uploads one object, or several in a row for a busy partition.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use highwater_metadata::image::Image;
+use highwater_metadata::tiers::{Change, Folder, ITEMS_MAX, Intent, Part};
+use highwater_metadata::topic_config::is_copied;
+use highwater_shards::ids::{Offset, PartitionId, TopicId};
+use highwater_shards::mail::{Answer, Op};
+use highwater_shards::tier::Backlog;
+use highwater_shards::time::Instant;
+
+use crate::format::{Writer, object_name};
+use crate::watch::Work;
+use crate::{Fault, Tier, World};
+
+const SURVEY_EVERY: Duration = Duration::from_millis(250);
+/// Objects that are not full are this far apart at least, because each request costs money.
+const SMALL_EVERY: Duration = Duration::from_millis(500);
+/// A shard reads this much in one turn.
+const READ_BYTES: u32 = 256 * 1024;
+const CHUNK_BYTES_MAX: u64 = 4 << 20;
+
+struct Lane {
+    topic: TopicId,
+    folder: Folder,
+    partitions: Vec<Backlog>,
+    objects: usize,
+    unread: Vec<PartitionId>,
+}
+
+#[derive(Default)]
+struct Lanes {
+    busy: BTreeSet<PartitionId>,
+    /// Until when the partitions are left out that could not be read, so that they hold up no others.
+    resting: BTreeMap<PartitionId, Instant>,
+    objects: usize,
+    small_from: Instant,
+    /// No lane begins before this time after a fault, and then only one.
+    paused_until: Option<Instant>,
+}
+
+impl<W: World> Tier<W> {
+    pub(crate) async fn upload(self: &Rc<Self>) {
+        let (nonces, mut lanes, mut running) =
+            (RefCell::new(BTreeSet::new()), Lanes::default(), FuturesUnordered::new());
+        let (mut surveyed, mut tidied) = (false, Instant::ZERO);
+        loop {
+            let is_used = !self.world.image().tiers.shelves.is_empty();
+            // The first survey tells the shards where to send their jobs.
+            let backlog = if is_used || !std::mem::replace(&mut surveyed, true) {
+                self.world.survey().await
+            } else {
+                Vec::new()
+            };
+            self.watch_backlog(&backlog);
+            lanes.resting.retain(|_, until| self.world.now() < *until);
+            while let Some(mut lane) = self.next_lane(&backlog, &mut lanes) {
+                lanes.busy.extend(lane.partitions.iter().map(|of| of.partition));
+                lanes.objects += lane.objects;
+                let nonces = &nonces;
+                running.push(async move { (self.run_lane(&mut lane, nonces).await, lane) });
+            }
+            if self.world.now() >= tidied + self.retry_time() {
+                tidied = self.world.now();
+                self.tidy(&backlog, &nonces.borrow());
+            }
+            if running.is_empty() {
+                self.world.sleep(SURVEY_EVERY).await;
+            } else if let Some(Some((result, lane))) = self.within(SURVEY_EVERY, running.next()).await {
+                lane.partitions.iter().for_each(|of| _ = lanes.busy.remove(&of.partition));
+                lanes.resting.extend(
+                    lane.unread.iter().map(|partition| (*partition, self.world.now() + self.retry_time())),
+                );
+                lanes.objects -= lane.objects;
+                lanes.paused_until = result.is_err().then(|| self.world.now() + self.retry_time());
+                self.note(Work::Upload, result.map_err(|fault| format!("uploads fail: {fault}")));
+            }
+        }
+    }
+
+    /// Gives up the uploads that this node has forgotten, and histories that the local log no longer continues because
+    /// nothing is copied.
+    fn tidy(self: &Rc<Self>, backlog: &[Backlog], nonces: &BTreeSet<u64>) {
+        let image = self.world.image();
+        let strays = image
+            .tiers
+            .intents
+            .iter()
+            .filter(|(_, of)| of.node == self.settings.node && !nonces.contains(&of.nonce));
+        let mut changes = Vec::from_iter(strays.map(|(object, _)| Change::Abandon(*object)));
+        for &Backlog { partition, from, .. } in backlog.iter().filter(|of| of.leads.is_some()) {
+            if let Some((folder, history)) = image.history(partition)
+                && (history.start..from).contains(&history.end())
+                && !history.spans.is_empty()
+                && image.topic_by_id(partition.topic).is_some_and(|topic| !is_copied(topic))
+            {
+                changes.push(Change::Trim {
+                    topic: partition.topic,
+                    folder,
+                    controller: None,
+                    starts: vec![(partition.index, from)],
+                });
+            }
+        }
+        for change in changes.into_iter().take(32) {
+            let tier = Rc::clone(self);
+            self.world.spawn(Box::pin(async move { _ = tier.world.propose(change).await }));
+        }
+    }
+
+    /// Chooses what to upload next: a full object, or else the topic that has waited longest.
+    fn next_lane(&self, backlog: &[Backlog], lanes: &mut Lanes) -> Option<Lane> {
+        let (now, image, full) = (self.world.now(), self.world.image(), self.settings.object_bytes);
+        let room = if lanes.paused_until.is_some() { 1 } else { self.settings.uploads_max }
+            .checked_sub(lanes.objects)?;
+        if room == 0 || !self.is_owner.get() || lanes.paused_until.is_some_and(|until| now < until) {
+            return None;
+        }
+        let mut topics: BTreeMap<TopicId, Vec<(Instant, Backlog)>> = BTreeMap::new();
+        let watch = self.watch.borrow();
+        let is_free = |partition| !lanes.busy.contains(partition) && !lanes.resting.contains_key(partition);
+        for of in backlog.iter().filter(|of| of.leads.is_some() && is_free(&of.partition)) {
+            // One that is not waiting has nothing to upload, or is not copied.
+            if let Some(since) = watch.waiting_since(of.partition) {
+                topics.entry(of.partition.topic).or_default().push((since, *of));
+            }
+        }
+        let due = topics.into_iter().filter_map(|(topic, mut waiting)| {
+            waiting.sort_by_key(|(since, of)| (of.bytes < full, *since, of.partition));
+            waiting.truncate(if waiting[0].1.bytes >= full { 1 } else { ITEMS_MAX / 2 });
+            let (since, is_full) =
+                (waiting[0].0, waiting.iter().map(|(_, of)| of.bytes).sum::<u64>() >= full);
+            let is_due = is_full || (now >= since + self.settings.interval && now >= lanes.small_from);
+            is_due.then_some((since, is_full, topic, waiting))
+        });
+        let (_, is_full, topic, waiting) = due.min_by_key(|(since, ..)| *since)?;
+        if !is_full {
+            lanes.small_from = now + SMALL_EVERY;
+        }
+        // A restore could not tell where a history begins if its second object could arrive without the first.
+        let first = waiting[0].1;
+        let has_begun = image.history(first.partition).is_some_and(|(_, history)| !history.spans.is_empty());
+        let objects = if has_begun { ((first.bytes / full) as usize).clamp(1, room) } else { 1 };
+        let partitions = waiting.into_iter().map(|(_, of)| of).collect();
+        Some(Lane {
+            topic,
+            folder: image.tiers.shelves.get(&topic)?.folder,
+            partitions,
+            objects,
+            unread: Vec::new(),
+        })
+    }
+
+    async fn run_lane(&self, lane: &mut Lane, nonces: &RefCell<BTreeSet<u64>>) -> Result<(), Fault> {
+        let (image, mut objects) = (self.world.image(), Vec::new());
+        let mut cursors = Vec::from_iter(lane.partitions.iter().map(|of| Cursor::new(of, &image)));
+        for number in 0..lane.objects {
+            let capacity =
+                lane.partitions.iter().map(|of| of.bytes + 1024).sum::<u64>().min(self.settings.object_bytes);
+            let chunk_bytes = (self.settings.object_bytes / 4).min(CHUNK_BYTES_MAX) as u32;
+            let mut writer = Writer::new(capacity as usize + 2 * READ_BYTES as usize, chunk_bytes);
+            for (of, cursor) in lane.partitions.iter().zip(&mut cursors) {
+                let pages = image
+                    .history(of.partition)
+                    .and_then(|(_, history)| history.foldable())
+                    .filter(|_| number == 0);
+                pages
+                    .into_iter()
+                    .for_each(|spans| writer.fold((of.partition.index, of.leads.unwrap_or_default()), spans));
+                if !self.gather(of, cursor, &mut writer).await {
+                    lane.unread.push(of.partition);
+                }
+            }
+            objects.extend((!writer.parts.is_empty()).then(|| (self.world.random(), writer.finish())));
+        }
+        drop(image);
+        // The survey was out of date, and the next one may be too.
+        if objects.is_empty() {
+            self.world.sleep(SURVEY_EVERY).await;
+        }
+        nonces.borrow_mut().extend(objects.iter().map(|(nonce, _)| *nonce));
+        let puts =
+            join_all(objects.iter().map(|(nonce, (bytes, _))| self.put_object(lane, *nonce, bytes.clone())))
+                .await;
+        let mut result = Ok(());
+        for ((nonce, (_, parts)), put) in objects.into_iter().zip(puts) {
+            match (put, &result) {
+                (Ok(object), Ok(())) => self.commit(object, parts).await,
+                (Err(fault), Ok(())) => result = Err(fault),
+                (_, Err(_)) => {}
+            }
+            nonces.borrow_mut().remove(&nonce);
+        }
+        result
+    }
+
+    /// Adds a partition's next records to the object, until that is full. Returns `false` if a read has failed.
+    async fn gather(&self, of: &Backlog, cursor: &mut Cursor, writer: &mut Writer) -> bool {
+        while cursor.next < of.below && writer.size() < self.settings.object_bytes {
+            let read = Op::Read {
+                from_follower: false,
+                nearer: Vec::new(),
+                current_epoch: of.leads,
+                offset: cursor.next,
+                bytes_max: u64::from(READ_BYTES).min(self.settings.object_bytes) as u32,
+                first_batch_whole: true,
+                watch_below_bytes: 0,
+            };
+            let Answer::Read(Ok(out)) = self.world.run(of.partition, Op::Committed(Box::new(read))).await
+            else {
+                break;
+            };
+            let Some(end) = writer.add(&out.records, &out.aborted) else { break };
+            cursor.next = end;
+        }
+        let is_read = cursor.next >= of.below || writer.size() >= self.settings.object_bytes;
+        let parts = writer.parts.len();
+        writer.close((of.partition.index, of.leads.unwrap_or_default()), cursor.base, self.world.wall_ms());
+        if writer.parts.len() > parts {
+            cursor.base = cursor.next;
+        }
+        is_read
+    }
+
+    /// Uploads an object under a new number, and returns that. It is never tried again under the same.
+    async fn put_object(&self, lane: &Lane, nonce: u64, bytes: Bytes) -> Result<u64, Fault> {
+        let intent = Intent { node: self.settings.node, nonce, topic: lane.topic, folder: lane.folder };
+        self.world.propose(Change::Begin(intent)).await?;
+        let begun =
+            self.world.image().tiers.intents.iter().find(|(_, of)| **of == intent).map(|(object, _)| *object);
+        let object = begun.ok_or_else(|| Fault::Other("the controller has given an upload up".into()))?;
+        let len = bytes.len() as u64;
+        self.world.put(&object_name(lane.folder, object), bytes).await?;
+        self.watch.borrow_mut().status.uploaded_bytes += len;
+        Ok(object)
+    }
+
+    async fn commit(&self, object: u64, parts: Vec<Part>) {
+        while self.world.image().tiers.intents.contains_key(&object)
+            && self.world.propose(Change::Commit(object, parts.clone())).await.is_err()
+        {
+            self.world.sleep(SURVEY_EVERY).await;
+        }
+    }
+}
+
+/// Where a partition's next span begins, and where its next read does. They differ if the disk has lost records.
+struct Cursor {
+    base: Offset,
+    next: Offset,
+}
+
+impl Cursor {
+    fn new(backlog: &Backlog, image: &Image) -> Self {
+        match image.history(backlog.partition).map(|(_, history)| history.start..history.end()) {
+            Some(known) if !known.is_empty() => Self { base: known.end, next: backlog.from.max(known.end) },
+            known => {
+                let base = known.map_or(backlog.from, |known| known.end.max(backlog.from));
+                Self { base, next: base }
+            }
+        }
+    }
+}
