@@ -16,13 +16,16 @@ use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ClientOptions, CredentialProvider, Error, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use object_store::{
+    ClientOptions, CredentialProvider, Error, ObjectMeta, ObjectStore, ObjectStoreExt as _, RetryConfig,
+};
 use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::config::{Remote, read_text};
 
-/// With the retries, a request stays far below [`highwater_tier::REQUEST_TIME_MAX`].
+/// With the retries, a request stays below [`highwater_tier::REQUEST_TIME_MAX`].
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(60);
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(400)];
 const CREDENTIALS_BYTES_MAX: usize = 64 * 1024;
 
 type Variables = BTreeMap<String, Zeroizing<String>>;
@@ -127,7 +130,7 @@ impl Store {
             let files = folder
                 .and_then(|()| LocalFileSystem::new_with_prefix(rest).map_err(|error| error.to_string()))?;
             let (objects, source) =
-                (Arc::new(files.with_fsync(true).with_automatic_cleanup(false)), "the node's user".into());
+                (Arc::new(files.with_fsync(true).with_automatic_cleanup(true)), "the node's user".into());
             return Ok(Self { objects, prefix: Path::default(), url: url.into(), source });
         }
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
@@ -161,8 +164,8 @@ impl Store {
             .with_timeout(ATTEMPT_TIME_MAX)
             .with_allow_http(is_plain)
             .with_no_system_certificates(is_plain);
-        let retry =
-            RetryConfig { max_retries: 2, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };
+        // The library would log the errors that it retries.
+        let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
         let mut set = |name: &str, value: &Option<String>| {
             variables.extend(value.clone().map(|value| (name.to_owned(), Zeroizing::new(value))));
         };
@@ -247,41 +250,54 @@ impl Store {
         }
     }
 
+    /// Runs a request, and again if the server may only have stumbled.
+    async fn request<T>(
+        &self,
+        name: &str,
+        attempt: impl AsyncFn(&Path) -> Result<T, Error>,
+    ) -> Result<T, Fault> {
+        let (path, mut pauses) = (self.path(name), RETRY_PAUSES.into_iter());
+        loop {
+            match (attempt(&path).await.map_err(|error| self.fault(name, &error)), pauses.next()) {
+                (Err(Fault::Other(_)), Some(pause)) => tokio::time::sleep(pause).await,
+                (result, _) => return result,
+            }
+        }
+    }
+
     pub async fn put(&self, name: &str, bytes: Bytes) -> Result<(), Fault> {
-        self.objects
-            .put(&self.path(name), bytes.into())
-            .await
-            .map(drop)
-            .map_err(|error| self.fault(name, &error))
+        self.request(name, async |path| self.objects.put(path, bytes.clone().into()).await.map(drop)).await
     }
 
     pub async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Fault> {
-        let path = self.path(name);
-        let bytes = match range {
-            Some(range) => self.objects.get_range(&path, range).await,
-            None => async { self.objects.get(&path).await?.bytes().await }.await,
-        };
-        bytes.map_err(|error| self.fault(name, &error))
+        self.request(name, async |path| match range.clone() {
+            Some(range) => self.objects.get_range(path, range).await,
+            None => self.objects.get(path).await?.bytes().await,
+        })
+        .await
     }
 
     pub async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Fault> {
         let skipped = self.prefix.parts().count();
-        let named = self.objects.list(Some(&self.path(folder))).map_ok(|object| {
+        let named = |object: ObjectMeta| {
             (Path::from_iter(object.location.parts().skip(skipped)).to_string(), object.size)
-        });
-        named.try_collect().await.map_err(|error| self.fault(folder, &error))
+        };
+        self.request(folder, async |path| self.objects.list(Some(path)).map_ok(named).try_collect().await)
+            .await
     }
 
     pub async fn delete(&self, names: &[String]) -> Result<(), Fault> {
-        let paths = Vec::from_iter(names.iter().map(|name| Ok(self.path(name))));
-        let mut results = self.objects.delete_stream(stream::iter(paths).boxed());
-        while let Some(result) = results.next().await {
-            match result.map_err(|error| self.fault("", &error)) {
-                Ok(_) | Err(Fault::Missing(_)) => {}
-                Err(fault) => return Err(fault),
+        self.request("", async |_| {
+            let paths = Vec::from_iter(names.iter().map(|name| Ok(self.path(name))));
+            let mut results = self.objects.delete_stream(stream::iter(paths).boxed());
+            while let Some(result) = results.next().await {
+                if !matches!(result, Err(Error::NotFound { .. })) {
+                    result?;
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
+        .await
     }
 }
 

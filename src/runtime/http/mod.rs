@@ -209,7 +209,7 @@ async fn answer(
         return text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n");
     };
     #[cfg(feature = "remote")]
-    let of_bucket = || page.local.bucket.as_ref().map(|bucket| metrics::bucket::render(&bucket.status()));
+    let of_bucket = || page.local.bucket_status().as_ref().map(metrics::bucket::render);
     #[cfg(not(feature = "remote"))]
     let of_bucket = || None::<String>;
     match path {

@@ -20,6 +20,8 @@ use crate::metadata::groups::request::{FetchOffsets, GroupReply, GroupRequest, L
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::net::body::seal;
+#[cfg(feature = "remote")]
+use crate::runtime::bucket::{Bucket, Status};
 use crate::runtime::damage::{Report, Silence};
 use crate::runtime::{Command, ask};
 
@@ -49,7 +51,7 @@ pub struct Local {
     /// A lock that is held while messages are read, so that only one batch at a time is decompressed.
     reading: Mutex<()>,
     #[cfg(feature = "remote")]
-    pub(in crate::runtime) bucket: Option<crate::runtime::bucket::Bucket>,
+    pub(in crate::runtime) bucket: Option<Bucket>,
 }
 
 impl Local {
@@ -83,8 +85,21 @@ impl Local {
     }
 
     #[cfg(feature = "remote")]
-    pub(in crate::runtime) fn with_bucket(self, bucket: Option<crate::runtime::bucket::Bucket>) -> Self {
+    pub(in crate::runtime) fn with_bucket(self, bucket: Option<Bucket>) -> Self {
         Self { bucket, ..self }
+    }
+
+    /// Returns `None` if the node neither has nor needs a bucket.
+    #[cfg(feature = "remote")]
+    pub(in crate::runtime) fn bucket_status(&self) -> Option<Status> {
+        let lack = || Status {
+            problem: Some("topics are tiered, and `storage.remote.url` is not set".into()),
+            ..Status::default()
+        };
+        self.bucket
+            .as_ref()
+            .map(Bucket::status)
+            .or_else(|| (!self.image().tiers.shelves.is_empty()).then(lack))
     }
 
     pub fn image(&self) -> Arc<Image> {
@@ -115,8 +130,8 @@ impl Local {
             Query::Queues => return Ok(seal(SCHEMA, &self.queues().await)),
             Query::Bucket => {
                 #[cfg(feature = "remote")]
-                if let Some(bucket) = &self.bucket {
-                    return Ok(seal(SCHEMA, &bucket.status()));
+                if let Some(status) = self.bucket_status() {
+                    return Ok(seal(SCHEMA, &status));
                 }
                 return Err("this node has no bucket".into());
             }

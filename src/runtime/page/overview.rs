@@ -46,7 +46,7 @@ impl Page {
     #[cfg_attr(not(feature = "remote"), expect(unused_variables, reason = "there is no bucket"))]
     async fn bucket_problem(&self, image: &Image) -> Option<Problem> {
         #[cfg(feature = "remote")]
-        if self.local.bucket.is_some() {
+        if self.local.bucket_status().is_some() {
             return super::problems::bucket::of_bucket(&self.ask_all(image, Query::Bucket).await.decode().0);
         }
         None

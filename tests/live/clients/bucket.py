@@ -120,7 +120,7 @@ class Story:
     def move(self, _):
         hand_off(self.fleet, self.random, 4)
         for replicas in (self.random.sample([1, 2, 3], 2), self.random.sample([1, 2, 3], 3)):
-            self.fleet.command("partition", "move", f"{TOPIC}:0", "--to", ",".join(map(str, replicas)))
+            self.fleet.command("partition", "move", f"{TOPIC}:0", "--to", ",".join(map(str, replicas)), "--fewer-replicas")
 
     def await_uploads(self):
         def is_uploaded(topic, partition):

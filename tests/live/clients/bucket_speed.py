@@ -41,7 +41,7 @@ def produce(fleet, _):
             fleet.create(f"{name}-{durability}", [[1]], config | {"highwater.durability": durability})
         for name in list(times) * ROUNDS:
             run = bench(fleet, "produce", "-t", f"{name}-{durability}", "--rate", "20k", "-B", 10, "-w", 16, "-d", "6s")
-            times[name].append(run["latency_us"]["p99"])
+            times[name].append(round(run["latency"]["p99_us"]))
             fleet.until("the uploads", lambda: not fleet.metric(1, "bucket_backlog_bytes"))
         plain, tiered = (statistics.median(each) for each in times.values())
         print(f"produce, {durability}: p99 {tiered:.0f} us with uploads, {plain:.0f} without: {tiered / plain:.2f} times; {times}")
@@ -56,7 +56,7 @@ def read(fleet, s3):
         began, sign = time.monotonic(), ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{KEY}:{SECRET}"]
         subprocess.run(["curl", "--silent", "--fail", "--fail-early", "--noproxy", "*", *sign, *urls], check=True)
         plain.append(round(1000 / (time.monotonic() - began)))
-        remote.append(round(bench(fleet, "consume", "-t", "read", "-n", 100_000, "--warmup", "0s")["records_per_second"] / 100))
+        remote.append(round(bench(fleet, "consume", "-t", "read", "-n", 100_000, "--warmup", "0s")["throughput"]["records_per_s"] / 100))
     print(f"read: {remote} MB/s through a node, {plain} with curl: {statistics.median(remote) / statistics.median(plain):.0%}")
 
 

@@ -67,7 +67,10 @@ fn histories_keep_their_bytes_and_survive_a_snapshot() {
     let span = Span { end: Offset(4), extent, bytes: 70, newest_ms: 1, aged_ms: 2, ..Span::default() };
     let commit =
         Command::Tier(Change::Commit(0, vec![Part { index: HELD.index, epoch: LeaderEpoch(0), span }]));
-    assert_eq!(postcard::to_stdvec(&commit).unwrap(), [29, 1, 0, 1, 0, 0, 0, 4, 0, 0, 70, 30, 5, 0, 70, 2, 4, 0, 0]);
+    assert_eq!(
+        postcard::to_stdvec(&commit).unwrap(),
+        [29, 1, 0, 1, 0, 0, 0, 4, 0, 0, 70, 30, 5, 0, 70, 2, 4, 0, 0]
+    );
     for command in [Command::Tier(Change::Begin(intent)), Command::Tier(Change::Begin(intent)), commit] {
         world.apply(command);
     }
