@@ -21,18 +21,21 @@
 //! | directory of an application's own Raft state machine (`raft::Store`) | 1 | 17d335f |
 //! | entries and snapshots of services, as records of their topics | 1 | 6df5d52 |
 //! | ledgers of queues, as records of their topics | 1 | ace6202 |
+//! | objects in the bucket (`src/tier/format.rs`) | 1 | 08dcbed |
 //! | metadata log entries | 2 | 4281d30 |
 //! | log entries with `LoseDisk` or `ChangeGroups`, once all nodes support them | 2 | e062b81, a8888ef |
 //! | log entries for the key-value store, from feature level 4 on | 2 | 9c36dd8 |
 //! | log entries for the features of level 5 | 2 | b4a94f8 to 102a49e |
 //! | log entries with `HandOver`, from feature level 6 on | 2 | 202bc83 |
 //! | log entries with `Queue`, from feature level 8 on | 2 | ace6202 |
+//! | log entries with `Tier`, from feature level 9 on | 2 | 08dcbed |
 //! | metadata snapshot | 3 | 4281d30 |
 //! | snapshot with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
 //! | snapshot with the key-value store, from feature level 4 on | 5 | 9c36dd8 |
 //! | snapshot with the features of level 5 | 6 | b4a94f8 to 102a49e |
 //! | snapshot with the copies that a quorum assures, from feature level 7 on | 7 | eb2dc03 |
 //! | snapshot with share groups and the settings of groups, from feature level 8 on | 8 | ace6202 |
+//! | snapshot with what is in the bucket, from feature level 9 on | 9 | 08dcbed |
 //!
 //! Feature level 5 adds listeners, users, ACLs, quotas and node draining. Its rows give a range of Git commits, because
 //! these features were added one by one.

@@ -9,7 +9,7 @@
 # the Raft group get 1,000 seeds to find a bug, transactions and forgetting get 500, and every other world gets 2,000.
 #
 # The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them.
-# The worlds `services` and `queues` are the simulations of those crates.
+# The worlds `services`, `queues` and `tier` are the simulations of those crates.
 #
 # A patch that no longer applies or builds is a failure, too. Each patch must apply alone, and also after the patches that
 # precede it in the alphabet.
@@ -38,7 +38,7 @@ simulate() {
         said=$(cd "$source" && env ${2:+"PLANTED=$2"} cargo test --quiet -p highwater-shards --lib shard::tests:: 2>&1)
         return
     fi
-    if [ "$1" = services ] || [ "$1" = queues ]; then
+    if [ "$1" = services ] || [ "$1" = queues ] || [ "$1" = tier ]; then
         said=$(cd "$source" && env ${2:+"PLANTED=$2"} cargo test --quiet -p "highwater-$1" --lib 2>&1)
         return
     fi

@@ -188,3 +188,17 @@ fn a_ledger_of_format_1_is_read() {
     assert_eq!(world.take(1, 1), [run(2, 2, 3)]);
     assert_eq!(world.take(1, 9), [run(3, 3, 1)]);
 }
+
+#[test]
+fn a_deposed_leader_with_a_shorter_log_brings_no_record_back() {
+    let mut world = world(&[], 6);
+    world.elect();
+    assert_eq!(world.take(1, 10), [run(0, 5, 1)]);
+    assert_eq!(settle(&mut world, 1, 0, 5, Kind::Accept), Reply::Done);
+    world.haunt(3);
+    world.ask(1, Verb::Watch(5000));
+    world.run(5 * SECOND);
+    world.elect();
+    world.logs.produce([(None, None)].into_iter(), false);
+    assert_eq!(world.take(1, 10), [run(6, 6, 1)]);
+}

@@ -157,6 +157,14 @@ impl World {
         self.with(self.leader, |desk, cx| desk.set_groups(cx, Revision(1), groups.into()));
     }
 
+    /// A deposed leader, whose log ends at `end`, gets at the ledger once more.
+    pub fn haunt(&mut self, end: u64) {
+        let epoch = std::mem::take(&mut self.terms.leader_epoch);
+        self.elect();
+        self.terms.leader_epoch = epoch;
+        self.seats.entry(self.leader).and_modify(|seat| seat.end = Some(end));
+    }
+
     fn with(&mut self, number: u64, input: impl FnOnce(&mut Desk<Asked>, Context)) {
         let cx = Context { now: self.now, wall_ms: self.wall_ms(), may_lead: true, is_tight: self.is_tight };
         let Some(mut seat) = self.seats.remove(&number) else { return };

@@ -45,6 +45,7 @@ class Story:
         self.count, self.sent, self.errors = options.megabytes * 1_000_000 // VALUE_BYTES, 0, []
         self.s3, self.fleets = S3(options.minio, home), []
         self.settings = self.s3.settings | {"storage.remote.interval_ms": 1000}
+        self.settings |= {"security.acl.enabled": "true", "security.acl.allow_if_no_acl": "true", "admin.access": "open"}
         if options.megabytes < 1000:
             self.settings |= ADOPTING | {"storage.remote.object_bytes": "1MiB"}
 
@@ -173,7 +174,9 @@ class Story:
         tell(f"{len(self.s3.objects())} objects; on disk: {[self.local_bytes(n) // 1_000_000 for n in self.fleet.nodes]} MB")
 
     def lose_cluster(self):
-        self.fleet.command("acl", "create", "--principal", "User:alice", "--topic", TOPIC, "--operation", "read")
+        self.fleet.command("acl", "create", "--principal", "User:alice", "--topic", "private", "--operation", "read")
+        (self.home / "password").write_text(SECRET)
+        self.fleet.command("user", "create", "alice", "--new-password-file", self.home / "password")
         with contextlib.closing(self.fleet.consumer("readers")) as consumer:
             self.fleet.until("a commit", lambda: consumer.commit(offsets=[TopicPartition(TOPIC, 1, 17)], asynchronous=False))
         self.fleet.create("plain")
@@ -182,7 +185,7 @@ class Story:
 
         def is_saved():
             plan = json.loads(self.fleet.attempt("restore", "bucket", "--json"))
-            return plan["empty"] == ["plain"] and plan["groups"] == plan["acls"] == 1 and plan
+            return plan["empty"] == ["plain"] and plan["groups"] == plan["acls"] == plan["users"] == 1 and plan
 
         plan = self.fleet.until("the manifest", is_saved)
         assert sum(topic["offsets"] for topic in plan["tiered"] if topic["name"] == TOPIC) == self.sent and not plan["missing"], plan
@@ -197,7 +200,8 @@ class Story:
         if status:
             self.fleet.command("restore", "bucket", "--yes", "--force", "--timeout", 120)
         self.fleet.settle()
-        assert self.fleet.committed("readers", TOPIC, (1,)) == [17] and "alice" in self.fleet.command("acl", "list")
+        assert self.fleet.committed("readers", TOPIC, (1,)) == [17]
+        assert all("alice" in self.fleet.command(kind, "list") for kind in ("acl", "user"))
         self.producer = self.fleet.producer()
         self.produce(self.sent + 300)
         self.await_uploads()
@@ -225,7 +229,9 @@ def main():
     parser.add_argument("--local-megabytes", type=int, default=6)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--keep", action="store_true", help="keep the data and logs if it fails")
+    parser.add_argument("--patience", type=float, default=Fleet.patience_s, help="seconds after which a wait fails")
     options = parser.parse_args()
+    Fleet.patience_s = options.patience
     # Beside the binary: a temporary folder in memory may not take direct I/O.
     home, status = Path(tempfile.mkdtemp(prefix="bucket-", dir=os.path.dirname(options.binary))), 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)
