@@ -212,7 +212,8 @@ class Story:
             self.fleet.delete_before(TOPIC, self.sent // 4, partition)
         assert self.fleet.offset(TOPIC, 2, "start") == self.sent // 4
         self.fleet.until("the deletion of objects", lambda: len(self.s3.objects()) < before * 0.8)
-        self.fleet.command("topic", "delete", TOPIC, "ledger", "--yes")
+        self.fleet.topics = {TOPIC: PARTITIONS, "ledger": 1}
+        self.fleet.delete(TOPIC, "ledger")
         self.fleet.until("an empty bucket", lambda: not self.s3.objects())
 
     def run(self):

@@ -76,6 +76,12 @@ fn what_lies_before_the_local_log_goes_to_the_bucket() {
     assert!(matches!(world.job(locate(Locate::Timestamp(1000))), Job::Search { local: Ok(Some(_)), .. }));
     assert!(matches!(world.job(locate(Locate::LargestTimestamp)), Job::Search { at_ms: 1000, .. }));
     assert!(matches!(world.ask(B, locate(Locate::Timestamp(1001))), Answer::Located(Ok(None))));
+    world.write_numbered(40..70);
+    world.upload(3..70);
+    assert!(matches!(
+        world.job(Op::EpochEnd { current_epoch: None, epoch: LeaderEpoch(0) }),
+        Job::EpochEnd { .. }
+    ));
 }
 
 #[test]
