@@ -155,6 +155,8 @@ fn every_key_sets_its_own_field_and_no_other() {
         "[PLAIN]",
         "[orders=1]",
         "RULE:^CN=(.*)$/$1/",
+        "s3://bucket",
+        "http://127.0.0.1:1",
         "3",
     ];
     let defaults = Config::default();
