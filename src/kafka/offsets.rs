@@ -5,8 +5,8 @@
 
 use highwater_metadata::topic_config::is_tiered;
 use highwater_shards::ids::{LeaderEpoch, Offset};
+use highwater_shards::mail::tier::Order;
 use highwater_shards::mail::{Answer, Locate, Op, PartitionError};
-use highwater_shards::tier::Order;
 
 use super::errors::ErrorCode;
 use super::gather::{Gather, Place};

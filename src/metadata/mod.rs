@@ -19,6 +19,7 @@ pub mod envelope;
 pub mod group_config;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod groups;
+mod histories;
 pub mod image;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod key_values;

@@ -31,8 +31,8 @@ use highwater_metadata::image::Image;
 use highwater_metadata::tiers::Change;
 use highwater_metadata::topic_config::TopicDefaults;
 use highwater_shards::ids::{NodeId, PartitionId};
+use highwater_shards::mail::tier::Backlog;
 use highwater_shards::mail::{Answer, Op};
-use highwater_shards::tier::Backlog;
 use highwater_shards::time::Instant;
 
 pub use self::offsets::Offsets;

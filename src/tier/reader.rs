@@ -7,8 +7,8 @@ use bytes::Bytes;
 use highwater_metadata::tiers::{Change, Extent, Folder, Span};
 use highwater_shards::batch;
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId};
+use highwater_shards::mail::tier::Job;
 use highwater_shards::mail::{Answer, EpochEnd, Located, PartitionError, ReadEnds, ReadError, ReadOut};
-use highwater_shards::tier::Job;
 use highwater_shards::transaction::Aborted;
 use serde::de::DeserializeOwned;
 

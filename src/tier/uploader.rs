@@ -16,8 +16,8 @@ use highwater_metadata::image::Image;
 use highwater_metadata::tiers::{Change, Folder, ITEMS_MAX, Intent, Part};
 use highwater_metadata::topic_config::is_copied;
 use highwater_shards::ids::{Offset, PartitionId, TopicId};
+use highwater_shards::mail::tier::Backlog;
 use highwater_shards::mail::{Answer, Op};
-use highwater_shards::tier::Backlog;
 use highwater_shards::time::Instant;
 
 use crate::format::{Writer, object_name};

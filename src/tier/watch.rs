@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use highwater_metadata::topic_config::is_copied;
 use highwater_shards::ids::{Offset, PartitionId};
-use highwater_shards::tier::Backlog;
+use highwater_shards::mail::tier::Backlog;
 use highwater_shards::time::{Instant, LogLimit};
 use serde::{Deserialize, Serialize};
 

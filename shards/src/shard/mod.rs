@@ -37,10 +37,11 @@ use crate::log::Note;
 use crate::log::journal::{Cut, OnDamage, RecoveryReport};
 use crate::log::storage::budgets::Budgets;
 use crate::log::storage::{StorageConfig, StorageEvent, StorageReport};
+use crate::mail::tier::Order;
 use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token};
 use crate::observation::Observation;
 use crate::stats::ShardStats;
-use crate::tier::{Order, Tiered};
+use crate::tier::Tiered;
 use crate::time::{Instant, TimerTable};
 
 use clients::Clients;

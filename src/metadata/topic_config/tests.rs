@@ -114,7 +114,7 @@ fn values_outside_the_rule_are_refused_with_words() {
         (COMPACTION_LAG_MS, "-1", "at least 0"),
         (TIMESTAMP_AHEAD_MS, "-1", "at least 0"),
         (LEADER_THROTTLED, "0:1,2", "partition:broker"),
-        ("remote.storage.enable", "true", "only 'false'"),
+        ("remote.storage.enable", "maybe", "one of false, true"),
         (UNCLEAN, "maybe", "one of false, true"),
         (DURABILITY, "maybe", "one of fsync, replicated"),
         ("message.format.version", "2.8", "not supported here"),

@@ -9,8 +9,8 @@ use highwater_metadata::tiers::{PAGE_SPANS, Span};
 use highwater_metadata::topic_config::{TopicDefaults, whole_log};
 use highwater_shards::batch::parse_header;
 use highwater_shards::ids::{Offset, PartitionId};
+use highwater_shards::mail::tier::Job;
 use highwater_shards::mail::{Answer, PartitionError};
-use highwater_shards::tier::Job;
 use highwater_shards::transaction::ledger::CommittedFilter;
 
 use super::cluster::{Batch, Cluster};

@@ -13,8 +13,9 @@ use highwater_shards::batch::{Attributes, BatchBuilder, BatchProducer, put_patch
 use highwater_shards::ids::{
     LeaderEpoch, NodeId, Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, Revision,
 };
+use highwater_shards::mail::tier::Backlog;
 use highwater_shards::mail::{Op, ReadOut};
-use highwater_shards::tier::{Backlog, Tiered};
+use highwater_shards::tier::Tiered;
 use highwater_shards::transaction::marker::TxnMarker;
 use highwater_shards::transaction::{self, Aborted, Producer};
 use rand_xoshiro::Xoshiro256PlusPlus;

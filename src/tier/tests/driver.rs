@@ -9,8 +9,8 @@ use highwater_metadata::apply::Outcome;
 use highwater_metadata::command::{Command, CreateTopic};
 use highwater_metadata::topic_config::TopicDefaults;
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, PartitionIndex, TopicId};
+use highwater_shards::mail::tier::Job;
 use highwater_shards::mail::{EpochEnd, ReadOut};
-use highwater_shards::tier::Job;
 
 use super::cluster::{Cluster, NODES, Sim};
 use super::outside::Outside;

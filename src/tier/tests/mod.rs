@@ -11,7 +11,7 @@ mod outside;
 use highwater_metadata::command::Command;
 use highwater_metadata::tiers::{Change, History, Part};
 use highwater_shards::ids::{Offset, PartitionId};
-use highwater_shards::tier::Job;
+use highwater_shards::mail::tier::Job;
 
 use self::cluster::NODES;
 use self::driver::{Driver, SECOND, read};

@@ -12,8 +12,8 @@ use highwater_metadata::command::Command;
 use highwater_metadata::image::Image;
 use highwater_metadata::tiers::Change;
 use highwater_shards::ids::{NodeId, PartitionId};
+use highwater_shards::mail::tier::Backlog;
 use highwater_shards::mail::{Answer, Op, PartitionError};
-use highwater_shards::tier::Backlog;
 use highwater_shards::time::Instant;
 
 use super::cluster::{Cluster, Sim};

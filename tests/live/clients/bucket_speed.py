@@ -17,7 +17,7 @@ from pathlib import Path
 
 from fleet import Fleet
 from rolling import DIRECT
-from s3 import KEY, S3, SECRET
+from s3 import BUCKET, KEY, S3, SECRET
 
 TIERED = {"remote.storage.enable": "true", "retention.ms": -1}
 ROUNDS = 5
@@ -50,10 +50,11 @@ def produce(fleet, _):
 def read(fleet, s3):
     before = set(s3.objects())
     fill(fleet, "read", 1000, 0)
-    urls = [word for name in s3.objects() if name not in before for word in (f"{s3.endpoint}/{name}", "-o", "/dev/null")]
+    urls = [word for name in s3.objects() if name not in before for word in (f"{s3.endpoint}/{BUCKET}/{name}", "-o", "/dev/null")]
+    sign = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{KEY}:{SECRET}", "--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]
     plain, remote = [], []
     for _ in range(ROUNDS):
-        began, sign = time.monotonic(), ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{KEY}:{SECRET}"]
+        began = time.monotonic()
         subprocess.run(["curl", "--silent", "--fail", "--fail-early", "--noproxy", "*", *sign, *urls], check=True)
         plain.append(round(1000 / (time.monotonic() - began)))
         remote.append(round(bench(fleet, "consume", "-t", "read", "-n", 100_000, "--warmup", "0s")["throughput"]["records_per_s"] / 100))
@@ -93,11 +94,12 @@ def main():
     parts = {part.__name__: part for part in (produce, read, move, quiet)}
     for name in names or parts:
         home = Path(tempfile.mkdtemp(prefix="bucket-", dir=os.path.dirname(os.path.abspath(binary))))
-        s3 = S3(minio, home)
-        if name == "produce":
-            # The server stands in for one on another host.
-            for thread in os.listdir(f"/proc/{s3.process.pid}/task"):
-                os.setpriority(os.PRIO_PROCESS, int(thread), 19)
+        # For producers the server stands in for one on another host: it takes neither their disk nor their processor.
+        is_apart = name == "produce"
+        away = Path(tempfile.mkdtemp(dir="/dev/shm" if is_apart else home))
+        s3 = S3(minio, away)
+        for thread in os.listdir(f"/proc/{s3.process.pid}/task") if is_apart else ():
+            os.sched_setscheduler(int(thread), os.SCHED_IDLE, os.sched_param(0))
         settings = s3.settings | {"memory_bytes": "4GiB"} | ({} if name == "quiet" else {"storage.remote.interval_ms": 2000})
         fleet = Fleet(os.path.abspath(binary), home / "cluster", 1 if name in ("produce", "read") else 3, settings)
         try:
@@ -106,6 +108,7 @@ def main():
         finally:
             fleet.close()
             s3.kill()
+            shutil.rmtree(away)
             shutil.rmtree(home)
 
 

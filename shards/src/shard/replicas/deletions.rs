@@ -7,8 +7,8 @@ use super::{Replicas, Timer, refused};
 use crate::ids::Offset;
 use crate::log::Slot;
 use crate::log::journal::Marker;
+use crate::mail::tier::Job;
 use crate::mail::{Answer, PartitionError, ReplyTo};
-use crate::tier::Job;
 use crate::time::Instant;
 
 #[derive(Clone, Copy, Debug)]

@@ -43,9 +43,9 @@ use crate::log::disk::{DISK_WINDOW_BYTES, DiskEvent, DiskOp, FileName, OpNo};
 use crate::log::journal::{AppendRefused, Marker};
 use crate::log::storage::{ReadFault, Storage};
 use crate::log::{Note, Slot};
+use crate::mail::tier::{Job, Order};
 use crate::mail::{Acks, Answer, Durability, Locate, Located, Op, PartitionError, ReplyTo, ShardMail, Token};
 use crate::stats::ShardStats;
-use crate::tier::{Job, Order};
 use crate::time::{Instant, TimerTable};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

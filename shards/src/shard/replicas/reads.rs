@@ -12,10 +12,10 @@ use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, Offset};
 use crate::log::reader::ReadFault;
 use crate::log::storage::{Found, FoundBatch, ReadRequest};
 use crate::log::{Lsn, Slot};
+use crate::mail::tier::Job;
 use crate::mail::{Answer, Located, PartitionError, ReadEnds, ReadError, ReadOut, ReplyTo};
 use crate::partition::Partition;
 use crate::stream::{Handle, Want};
-use crate::tier::Job;
 
 /// A pending disk read that fetches records from a segment for a follower.
 #[derive(Clone, Copy, Debug)]

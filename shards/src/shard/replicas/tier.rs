@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::Replicas;
 use crate::ids::{LeaderEpoch, Offset};
 use crate::log::Slot;
+use crate::mail::tier::{Backlog, Job, Notice};
 use crate::mail::{Answer, Located, PartitionError, ReplyTo};
-use crate::tier::{Backlog, Job, Notice};
 
 #[derive(Debug, Default)]
 pub(super) struct Tier {

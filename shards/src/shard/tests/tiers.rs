@@ -6,7 +6,7 @@ use super::cluster::*;
 use super::harm::Harm;
 use super::world::*;
 use super::*;
-use crate::tier::{Job, Notice};
+use crate::mail::tier::{Job, Notice};
 
 thread_local! {
     pub(super) static HISTORY: Cell<Option<Tiered>> = const { Cell::new(None) };

@@ -5,6 +5,9 @@
 //! connection. If the session runs on the owning shard, it passes an operation by function call. Otherwise it sends a
 //! message. Record bytes are passed as shared [`Bytes`].
 
+#[cfg_attr(not(internals), doc(hidden))]
+pub mod tier;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -136,7 +139,7 @@ pub enum Op {
     Call(Bytes),
     /// Concerns the records in a bucket.
     #[doc(hidden)]
-    Tier(Box<crate::tier::Order>),
+    Tier(Box<tier::Order>),
 }
 
 /// What [`Op::Locate`] looks for in the log.
@@ -175,7 +178,7 @@ pub enum Answer {
     Called(Result<Bytes, PartitionError>),
     /// A message for the thread that reaches the bucket.
     #[doc(hidden)]
-    Tier(Box<crate::tier::Notice>),
+    Tier(Box<tier::Notice>),
 }
 
 impl Answer {
