@@ -5,7 +5,7 @@
 //! connection. If the session runs on the owning shard, it passes an operation by function call. Otherwise it sends a
 //! message. Record bytes are passed as shared [`Bytes`].
 
-#[cfg_attr(not(internals), doc(hidden))]
+#[doc(hidden)]
 pub mod tier;
 
 use std::sync::Arc;

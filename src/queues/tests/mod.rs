@@ -199,6 +199,6 @@ fn a_deposed_leader_with_a_shorter_log_brings_no_record_back() {
     world.ask(1, Verb::Watch(5000));
     world.run(5 * SECOND);
     world.elect();
-    world.logs.produce([(None, None)].into_iter(), false);
+    world.logs.produce([(None, None)], false);
     assert_eq!(world.take(1, 10), [run(6, 6, 1)]);
 }

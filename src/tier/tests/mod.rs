@@ -119,6 +119,22 @@ fn a_deposed_leader_leaves_no_orphan_and_its_successor_goes_on_where_the_history
 }
 
 #[test]
+fn an_unclean_leader_with_a_longer_log_of_its_own_gives_way_to_the_history() {
+    let (mut driver, partition) = loaded(&[("unclean.leader.election.enable", "true")], 4);
+    driver.cut_off(NODES[0], true);
+    driver.run(5 * SECOND, 100);
+    NODES[1..].iter().for_each(|node| driver.kill(*node));
+    driver.run(10 * SECOND, 100);
+    let before = driver.history(partition);
+    let own = driver.sim.cluster().nodes[&NODES[0]].logs[&partition].clone();
+    assert!(own.committed < before.end() && before.end() < own.end());
+    driver.cut_off(NODES[0], false);
+    driver.run(5 * SECOND, 100);
+    assert!(driver.history(partition).end() > before.end());
+    driver.finish();
+}
+
+#[test]
 fn a_span_counts_once_and_only_from_the_leader() {
     let (mut driver, partition) = loaded(&[], 5);
     driver.run(3 * SECOND, 0);
