@@ -122,7 +122,9 @@ impl Remote {
     /// # Errors
     /// When there is no such service, or the user may not see it.
     pub fn service<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
-        self.site.know(name)?;
+        let reword =
+            |error: Error| if error.kind() == ErrorKind::Unknown { Error::no_service(name) } else { error };
+        self.site.know(name).map_err(reword)?;
         ServiceHandle::open(&self.site, name)
     }
 

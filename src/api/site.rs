@@ -79,7 +79,8 @@ impl Site {
     /// Returns the thread for connections and background tasks.
     pub fn io(&self) -> Option<&Io> {
         let failed = |error: &_| tracing::error!(%error, "the engine cannot start a thread, so it reaches no other node");
-        self.io.get_or_init(|| Io::start().inspect_err(failed).ok()).as_ref()
+        // In a node, a shard may be the sender or wait for it.
+        self.io.get_or_init(|| Io::start(self.far.is_some()).inspect_err(failed).ok()).as_ref()
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {

@@ -3,17 +3,20 @@
 //! A [`Client`] opens the connection and logs in. The line then takes its socket over, and opens another one when that
 //! fails. Responses come in the order of the requests, so a request that waits long needs a line of its own.
 
+#![expect(clippy::disallowed_types, reason = "driver: senders only try the lock, and never wait for it")]
+
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use highwater_shards::reactor::clock;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::access::why_unreachable;
@@ -31,11 +34,13 @@ pub type Dial = Arc<dyn Fn() -> Result<Open, Failure> + Send + Sync>;
 #[derive(Debug)]
 pub struct Io {
     handle: tokio::runtime::Handle,
+    is_direct: bool,
     _end: oneshot::Sender<()>,
 }
 
 impl Io {
-    pub fn start() -> io::Result<Self> {
+    /// With `is_direct`, whoever sends on an idle line writes to its socket, which saves waking this thread.
+    pub fn start(is_direct: bool) -> io::Result<Self> {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder
             .enable_all()
@@ -48,7 +53,7 @@ impl Io {
             let _ = runtime.block_on(ended);
             runtime.shutdown_background();
         })?;
-        Ok(Self { handle, _end: end })
+        Ok(Self { handle, is_direct, _end: end })
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -106,14 +111,21 @@ fn lost(why: impl Into<String>, was_sent: bool) -> Unanswered {
 
 /// The way to one node. Its connection is closed when the last clone is dropped and all requests are answered.
 #[derive(Clone, Debug)]
-pub struct Line(mpsc::UnboundedSender<Box<dyn Job>>);
+pub struct Line {
+    jobs: mpsc::UnboundedSender<Box<dyn Job>>,
+    shared: Weak<Shared>,
+}
 
 impl Line {
     /// Connects at the first request. Without `io`, every request fails.
     pub fn new(io: Option<&Io>, dial: Dial) -> Self {
-        let (sender, jobs) = mpsc::unbounded_channel();
-        io.into_iter().zip([jobs]).for_each(|(io, jobs)| io.spawn(run(Arc::clone(&dial), jobs)));
-        Self(sender)
+        let (jobs, queue) = mpsc::unbounded_channel();
+        let shared = Arc::new(Shared { is_direct: io.is_some_and(|io| io.is_direct), ..Shared::default() });
+        let line = Self { jobs, shared: Arc::downgrade(&shared) };
+        if let Some(io) = io {
+            io.spawn(shared.run(dial, queue));
+        }
+        line
     }
 
     /// Sends `request` in the newest of `versions` that the node has. `done` runs once, and must not block.
@@ -124,7 +136,12 @@ impl Line {
         request: C,
         done: impl FnOnce(Result<C::Response, Unanswered>) + Send + 'static,
     ) {
-        if let Err(refused) = self.0.send(Box::new(Typed(request, versions, timeout, done))) {
+        let job: Box<dyn Job> = Box::new(Typed(request, versions, timeout, done));
+        let left = match self.shared.upgrade() {
+            Some(shared) => shared.try_send(job),
+            None => Some(job),
+        };
+        if let Some(Err(refused)) = left.map(|job| self.jobs.send(job)) {
             refused.0.fail(lost("the client has no thread for its connections", false));
         }
     }
@@ -144,26 +161,117 @@ impl Line {
 
 type Jobs = mpsc::UnboundedReceiver<Box<dyn Job>>;
 
-async fn run(dial: Dial, mut jobs: Jobs) {
-    while let Some(first) = jobs.recv().await {
-        let (dial, (.., timeout)) = (Arc::clone(&dial), first.api());
-        let opened = match tokio::time::timeout(timeout, tokio::task::spawn_blocking(move || dial())).await {
-            Ok(Ok(opened)) => opened.map_err(|failure| Unanswered { failure, was_sent: false }),
-            _ => Err(lost("the node does not answer a new connection in time", false)),
-        };
-        match opened
-            .and_then(|client| Connection::new(client).map_err(|error| lost(error.to_string(), false)))
+/// What the senders share with the line's task, which owns it.
+#[derive(Default)]
+struct Shared {
+    is_direct: bool,
+    connection: Mutex<Option<Connection>>,
+    /// The jobs that wait for the task. No later one may overtake them.
+    queued: AtomicUsize,
+    /// Tells the task that a sender could not write all of its request.
+    unflushed: Notify,
+}
+
+impl Shared {
+    /// Writes a request if the line is idle. Otherwise counts it as queued, and returns it.
+    fn try_send(&self, job: Box<dyn Job>) -> Option<Box<dyn Job>> {
+        if self.is_direct
+            && let Ok(Some(connection)) = self.connection.try_lock().as_deref_mut()
+            && connection.takes
+            && connection.sent.is_empty()
+            && self.queued.load(Ordering::SeqCst) == 0
+            && let Ok(version) = connection.version(&*job)
         {
-            Ok(mut connection) => {
-                connection.take(first);
-                if let Err(error) = connection.serve(&mut jobs).await {
-                    let why = lost(why_unreachable(&connection.client.address, &error, ""), true);
-                    connection.sent.drain(..).for_each(|sent| sent.job.fail(why.clone()));
+            connection.push(job, version);
+            if connection.write().is_err() {
+                self.unflushed.notify_one();
+            }
+            return None;
+        }
+        self.queued.fetch_add(1, Ordering::SeqCst);
+        Some(job)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Connection>> {
+        self.connection.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Connection) -> T) -> T {
+        work(self.lock().as_mut().expect("only the task takes the connection away"))
+    }
+
+    async fn run(self: Arc<Self>, dial: Dial, mut jobs: Jobs) {
+        while let Some(first) = jobs.recv().await {
+            let (dial, (.., timeout)) = (Arc::clone(&dial), first.api());
+            let opened =
+                match tokio::time::timeout(timeout, tokio::task::spawn_blocking(move || dial())).await {
+                    Ok(Ok(opened)) => opened.map_err(|failure| Unanswered { failure, was_sent: false }),
+                    _ => Err(lost("the node does not answer a new connection in time", false)),
+                };
+            match opened
+                .and_then(|client| Connection::new(client).map_err(|error| lost(error.to_string(), false)))
+            {
+                Ok((connection, socket)) => {
+                    *self.lock() = Some(connection);
+                    self.take(first);
+                    let served = self.serve(&socket, &mut jobs).await;
+                    let connection = self.lock().take();
+                    if let (Err(error), Some(Connection { client, sent, .. })) = (served, connection) {
+                        let why = lost(why_unreachable(&client.address, &error, ""), true);
+                        sent.into_iter().for_each(|sent| sent.job.fail(why.clone()));
+                    }
+                }
+                Err(why) => {
+                    let waiting: Vec<_> = std::iter::from_fn(|| jobs.try_recv().ok()).collect();
+                    self.queued.fetch_sub(1 + waiting.len(), Ordering::SeqCst);
+                    std::iter::once(first).chain(waiting).for_each(|job| job.fail(why.clone()));
                 }
             }
-            Err(why) => {
-                let waiting: Vec<_> = std::iter::from_fn(|| jobs.try_recv().ok()).collect();
-                std::iter::once(first).chain(waiting).for_each(|job| job.fail(why.clone()));
+        }
+    }
+
+    fn take(&self, job: Box<dyn Job>) {
+        self.with(|connection| match connection.version(&*job) {
+            Ok(version) => connection.push(job, version),
+            Err(failure) => job.fail(Unanswered { failure, was_sent: false }),
+        });
+        self.queued.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Returns when the line is dropped, or when the login has to be renewed, which a new connection does.
+    async fn serve(&self, socket: &TcpStream, jobs: &mut Jobs) -> io::Result<()> {
+        // One timer serves all requests, and is set again only when it has fired.
+        let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        loop {
+            let takes = self.with(|connection| connection.takes);
+            while takes && let Ok(job) = jobs.try_recv() {
+                self.take(job);
+            }
+            let interest = match unless_blocked(self.with(Connection::write))? {
+                Some(()) => Interest::READABLE,
+                None => Interest::READABLE | Interest::WRITABLE,
+            };
+            if !takes && self.with(|connection| connection.sent.is_empty()) {
+                return Ok(());
+            }
+            tokio::select! {
+                biased;
+                ready = socket.ready(interest) => {
+                    ready?;
+                    // This clears the readiness, before the stream is tried.
+                    unless_blocked::<()>(socket.try_io(interest, || Err(ErrorKind::WouldBlock.into())))?;
+                    unless_blocked(self.with(Connection::write))?;
+                    // The lock is free during an answer, for the next request of whoever it wakes.
+                    while let Some((sent, frame)) = unless_blocked(self.with(Connection::read))? {
+                        sent.job.answer((sent.version, sent.correlation), &frame).then_some(()).ok_or_else(malformed)?;
+                    }
+                }
+                () = &mut alarm => alarm.as_mut().reset(self.with(Connection::on_alarm)?),
+                () = self.unflushed.notified() => {}
+                job = jobs.recv(), if takes => match job {
+                    Some(job) => self.take(job),
+                    None => self.with(|connection| connection.takes = false),
+                },
             }
         }
     }
@@ -178,77 +286,44 @@ struct Sent {
 
 struct Connection {
     client: Open,
-    /// Only tells when the client's stream is ready, which works for a Unix socket too.
-    socket: TcpStream,
+    /// Whether it takes further requests.
+    takes: bool,
     unwritten: BytesMut,
-    /// Whether TLS may hold bytes that the socket has not taken.
-    is_unflushed: bool,
     unread: BytesMut,
     buffer: Vec<u8>,
     sent: VecDeque<Sent>,
 }
 
 impl Connection {
-    fn new(mut client: Open) -> io::Result<Self> {
+    /// Also returns a socket that only tells when the client's stream is ready, which works for a Unix socket too.
+    fn new(mut client: Open) -> io::Result<(Self, TcpStream)> {
         let socket = std::net::TcpStream::from(client.socket.take().ok_or(ErrorKind::NotConnected)?);
         socket.set_nonblocking(true)?;
         let (unwritten, unread, sent) = Default::default();
-        let (socket, buffer) = (TcpStream::from_std(socket)?, vec![0; READ_BYTES]);
-        Ok(Self { client, socket, unwritten, is_unflushed: false, unread, buffer, sent })
+        let connection = Self { client, takes: true, unwritten, unread, buffer: vec![0; READ_BYTES], sent };
+        Ok((connection, TcpStream::from_std(socket)?))
     }
 
-    fn take(&mut self, job: Box<dyn Job>) {
-        let (api, versions, timeout) = job.api();
-        match self.client.version(api, *versions.start()) {
-            Ok(version) => {
-                self.client.correlation = self.client.correlation.wrapping_add(1);
-                let (version, correlation) = (version.min(*versions.end()), self.client.correlation);
-                self.unwritten.extend_from_slice(&job.encode(version, correlation));
-                self.is_unflushed = true;
-                self.sent.push_back(Sent { job, version, correlation, deadline: Instant::now() + timeout });
-            }
-            Err(failure) => job.fail(Unanswered { failure, was_sent: false }),
-        }
+    fn version(&self, job: &dyn Job) -> Result<i16, Failure> {
+        let (api, versions, _) = job.api();
+        Ok(self.client.version(api, *versions.start())?.min(*versions.end()))
     }
 
-    /// Returns when the line is dropped, or when the login has to be renewed, which a new connection does.
-    async fn serve(&mut self, jobs: &mut Jobs) -> io::Result<()> {
-        let mut takes = true;
-        // One timer serves all requests, and is set again only when it has fired.
-        let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
-        loop {
-            while takes && let Ok(job) = jobs.try_recv() {
-                self.take(job);
-            }
-            until_blocked(self.write())?;
-            if !takes && self.sent.is_empty() {
-                return Ok(());
-            }
-            let interest =
-                if self.is_unflushed { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
-            tokio::select! {
-                biased;
-                ready = self.socket.ready(interest) => {
-                    ready?;
-                    // This clears the readiness, before the stream is tried.
-                    until_blocked(self.socket.try_io(interest, || Err(ErrorKind::WouldBlock.into())))?;
-                    until_blocked(self.write())?;
-                    until_blocked(self.read())?;
-                }
-                () = &mut alarm => {
-                    let (now, deadline) = (Instant::now(), self.sent.front().map(|sent| sent.deadline));
-                    if deadline.is_some_and(|deadline| deadline <= now) {
-                        return Err(ErrorKind::TimedOut.into());
-                    }
-                    takes &= self.client.renewal.as_ref().is_none_or(|(at, _)| clock::now() < *at);
-                    alarm.as_mut().reset(deadline.into_iter().fold(now + Duration::from_millis(250), Instant::min));
-                }
-                job = jobs.recv(), if takes => match job {
-                    Some(job) => self.take(job),
-                    None => takes = false,
-                },
-            }
+    fn push(&mut self, job: Box<dyn Job>, version: i16) {
+        self.client.correlation = self.client.correlation.wrapping_add(1);
+        let (correlation, (.., timeout)) = (self.client.correlation, job.api());
+        self.unwritten.extend_from_slice(&job.encode(version, correlation));
+        self.sent.push_back(Sent { job, version, correlation, deadline: Instant::now() + timeout });
+    }
+
+    /// Returns when to look at the time again.
+    fn on_alarm(&mut self) -> io::Result<Instant> {
+        let (now, deadline) = (Instant::now(), self.sent.front().map(|sent| sent.deadline));
+        if deadline.is_some_and(|deadline| deadline <= now) {
+            return Err(ErrorKind::TimedOut.into());
         }
+        self.takes &= self.client.renewal.as_ref().is_none_or(|(at, _)| clock::now() < *at);
+        Ok(deadline.into_iter().fold(now + Duration::from_millis(250), Instant::min))
     }
 
     fn write(&mut self) -> io::Result<()> {
@@ -258,33 +333,97 @@ impl Connection {
                 written => self.unwritten.advance(written),
             }
         }
-        self.client.stream.flush()?;
-        self.is_unflushed = false;
-        Ok(())
+        self.client.stream.flush()
     }
 
-    fn read(&mut self) -> io::Result<()> {
-        let malformed = || io::Error::other("it does not speak Kafka's protocol");
+    /// Returns the next response, with its request.
+    fn read(&mut self) -> io::Result<(Sent, Bytes)> {
         loop {
-            match self.client.stream.read(&mut self.buffer)? {
-                0 => return Err(ErrorKind::UnexpectedEof.into()),
-                read => self.unread.extend_from_slice(&self.buffer[..read]),
-            }
-            while let Some(len) = self.unread.first_chunk().map(|len| u32::from_be_bytes(*len) as usize) {
+            if let Some(len) = self.unread.first_chunk().map(|len| u32::from_be_bytes(*len) as usize) {
                 if len > ANSWER_BYTES_MAX {
                     return Err(io::Error::other(format!("a response of {len} bytes is too large")));
                 }
-                if self.unread.len() < 4 + len {
-                    break;
+                if self.unread.len() >= 4 + len {
+                    let frame = self.unread.split_to(4 + len).freeze().slice(4..);
+                    return Ok((self.sent.pop_front().ok_or_else(malformed)?, frame));
                 }
-                let frame = self.unread.split_to(4 + len).freeze().slice(4..);
-                let Sent { job, version, correlation, .. } = self.sent.pop_front().ok_or_else(malformed)?;
-                job.answer((version, correlation), &frame).then_some(()).ok_or_else(malformed)?;
+            }
+            match self.client.stream.read(&mut self.buffer)? {
+                0 => return Err(ErrorKind::UnexpectedEof.into()),
+                read => self.unread.extend_from_slice(&self.buffer[..read]),
             }
         }
     }
 }
 
-fn until_blocked(outcome: io::Result<()>) -> io::Result<()> {
-    outcome.or_else(|error| if error.kind() == ErrorKind::WouldBlock { Ok(()) } else { Err(error) })
+fn malformed() -> io::Error {
+    io::Error::other("it does not speak Kafka's protocol")
+}
+
+fn unless_blocked<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
+    outcome
+        .map(Some)
+        .or_else(|error| if error.kind() == ErrorKind::WouldBlock { Ok(None) } else { Err(error) })
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "a thread stands in for the node")]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+    use crate::kafka::messages::api_versions::ApiVersion;
+    use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+
+    const LAST: i32 = 999;
+
+    /// Answers each request with its place on the connection as the throttle time, and hangs up on the last.
+    fn count_requests(mut stream: UnixStream) -> io::Result<()> {
+        for place in 0..=LAST {
+            let mut len = [0; 4];
+            stream.read_exact(&mut len)?;
+            let mut frame = vec![0; u32::from_be_bytes(len) as usize];
+            stream.read_exact(&mut frame)?;
+            if place < LAST {
+                stream.write_all(&[&[0, 0, 0, 12], &frame[4..8], &[0; 4], &place.to_be_bytes()].concat())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn dial() -> Open {
+        let (own, other) = UnixStream::pair().unwrap();
+        std::thread::spawn(move || count_requests(other));
+        let mut client = Open::new(Box::new(own.try_clone().unwrap()), "a node").on(Some(own.into()));
+        client.versions =
+            vec![ApiVersion { api_key: ApiKey::Produce.wire(), min_version: 3, max_version: 3 }];
+        client
+    }
+
+    #[tokio::test]
+    async fn requests_keep_their_order_whoever_writes_them_and_a_lost_connection_is_replaced() {
+        for is_direct in [false, true] {
+            let io = Io::start(is_direct).unwrap();
+            let line = Line::new(Some(&io), Arc::new(|| Ok(dial())));
+            let send = |place: i32| {
+                // Some are too large for the socket's buffer.
+                let records = Some(vec![0; if place % 100 == 0 { 4 << 20 } else { 1 }].into());
+                let partition_data = vec![PartitionProduceData { index: 0, records }];
+                let topic_data = vec![TopicProduceData { partition_data, ..Default::default() }];
+                line.call(
+                    3..=3,
+                    Duration::from_secs(600),
+                    ProduceRequest { topic_data, ..Default::default() },
+                )
+            };
+            for first in (0..LAST).step_by(3) {
+                for (place, response) in (first..).zip([first, first + 1, first + 2].map(send)) {
+                    assert_eq!(response.await.unwrap().throttle_time_ms, place);
+                }
+            }
+            assert!(send(LAST).await.unwrap_err().was_sent);
+            assert_eq!(send(0).await.unwrap().throttle_time_ms, 0);
+        }
+    }
 }

@@ -80,6 +80,14 @@ impl Error {
     }
 
     #[cfg(feature = "node")]
+    pub(crate) fn no_service(name: &str) -> Self {
+        Self::new(
+            ErrorKind::Unknown,
+            format!("there is no service `{name}`: nodes add it with `Config::service`"),
+        )
+    }
+
+    #[cfg(feature = "node")]
     pub(crate) fn denied(topic: &str) -> Self {
         Self::new(
             ErrorKind::Denied,

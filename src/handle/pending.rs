@@ -99,9 +99,9 @@ impl Wake for Signal {
 
 impl Signal {
     /// Waits until this thread is woken. Returns `false` if the deadline `until` passes first.
-    fn wait(&self, until: Option<Instant>) -> bool {
+    fn wait(&self, spin: Duration, until: Option<Instant>) -> bool {
         let began = Instant::now();
-        while began.elapsed() < SPIN {
+        while began.elapsed() < spin {
             if self.is_woken.swap(false, Ordering::SeqCst) {
                 return true;
             }
@@ -126,15 +126,21 @@ impl Signal {
 /// Polls `future` on this thread and blocks until it completes. No runtime is started, so other threads must do the
 /// work that `future` waits for.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
-    run(future, None).expect("without a limit there is an outcome")
+    run(future, SPIN, None).expect("without a limit there is an outcome")
 }
 
 /// Blocks like `block_on`, but returns `None` if `future` does not complete within `time`.
 pub(crate) fn block_on_for<T>(future: &mut (impl Future<Output = T> + Unpin), time: Duration) -> Option<T> {
-    run(future, Instant::now().checked_add(time))
+    run(future, SPIN, Instant::now().checked_add(time))
 }
 
-fn run<T>(future: impl Future<Output = T>, until: Option<Instant>) -> Option<T> {
+/// Blocks like `block_on`, but sleeps at once: no answer crosses a network within [`SPIN`].
+#[cfg(feature = "node")]
+pub(crate) fn sleep_on<T>(future: impl Future<Output = T>) -> T {
+    run(future, Duration::ZERO, None).expect("without a limit there is an outcome")
+}
+
+fn run<T>(future: impl Future<Output = T>, spin: Duration, until: Option<Instant>) -> Option<T> {
     // Inside a tokio task, channels stop answering after 128 polls until the task yields, which a blocked task never
     // does.
     let mut future = pin!(tokio::task::unconstrained(future));
@@ -149,7 +155,7 @@ fn run<T>(future: impl Future<Output = T>, until: Option<Instant>) -> Option<T> 
         if let Poll::Ready(outcome) = future.as_mut().poll(&mut cx) {
             return Some(outcome);
         }
-        if !signal.wait(until) {
+        if !signal.wait(spin, until) {
             return None;
         }
     }

@@ -31,7 +31,7 @@ use rkyv::util::AlignedVec;
 use crate::api::roads::Roads;
 use crate::api::site::Site;
 use crate::entropy::entropy;
-use crate::handle::{Error, ErrorKind, Result, block_on, block_on_for};
+use crate::handle::{Error, ErrorKind, Result, block_on, block_on_for, sleep_on};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// How many bytes may wait for one partition.
@@ -78,7 +78,7 @@ impl Ticket {
 pub struct Answering<T> {
     ticket: Arc<Ticket>,
     position: usize,
-    _lanes: Arc<Lanes>,
+    lanes: Arc<Lanes>,
     answer: PhantomData<fn() -> T>,
 }
 
@@ -107,7 +107,8 @@ impl<T: Reply> Answering<T> {
     /// When the partition is stopped, has had no leader for the handle's timeout, or refuses the command.
     /// [`Error::outcome`] says whether the command may take effect all the same.
     pub fn wait(self) -> Result<T> {
-        self.look().unwrap_or_else(|| block_on(self))
+        self.look()
+            .unwrap_or_else(|| if self.lanes.site.far.is_some() { sleep_on(self) } else { block_on(self) })
     }
 
     /// Blocks this thread until the answer is there, or returns `None` after `time`.
@@ -246,7 +247,7 @@ impl Answers for Post {
 impl Lanes {
     fn open(site: &Arc<Site>, name: &str, timeout: Duration) -> Result<Arc<Self>> {
         let image = site.image();
-        let topic = image.topic(name).ok_or_else(|| Error::no_topic(name))?;
+        let topic = image.topic(name).ok_or_else(|| Error::no_service(name))?;
         let nonce = entropy().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
         let lane = |mode| {
             let caller = Caller::new(mode, u64::from_ne_bytes(nonce), timeout);
@@ -278,7 +279,7 @@ impl Lanes {
             ticket.end(Err(Error::new(kind, format!("service {}:{partition}: {why}", self.name))));
             (ticket, 0)
         });
-        Answering { ticket, position, _lanes: Arc::clone(self), answer: PhantomData }
+        Answering { ticket, position, lanes: Arc::clone(self), answer: PhantomData }
     }
 
     fn push(
