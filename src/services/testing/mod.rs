@@ -19,8 +19,8 @@ use self::world::{NODES, Return, World};
 use crate::caller::{Caller, Failed, Mode};
 use crate::keys::Key;
 use crate::message::{Message, Reply as _};
-use crate::service::{Program, Service};
-use crate::wire::{Items, Request, Response, Stage, records};
+use crate::service::{Program, Service, Turn};
+use crate::wire::{Items, Request, Response, Stage, put_item, records};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// How often the client looks at its timers and at who leads.
@@ -52,6 +52,8 @@ pub struct Simulation<S> {
     /// The group of each call, and its position there.
     calls: Vec<(usize, usize)>,
     groups: Vec<Option<Result<Bytes, Failed>>>,
+    /// All queries of each partition, as items. Their answers show state that `save` leaves out.
+    queries: Vec<Vec<u8>>,
     next_tick: Instant,
     service: PhantomData<S>,
 }
@@ -69,6 +71,7 @@ impl<S: Service> Simulation<S> {
             lanes: (0..partitions).flat_map(|_| [Mode::Calls, Mode::Queries].map(lane)).collect(),
             calls: Vec::new(),
             groups: Vec::new(),
+            queries: vec![Vec::new(); partitions as usize],
             next_tick: Instant::ZERO,
             service: PhantomData,
         }
@@ -99,6 +102,9 @@ impl<S: Service> Simulation<S> {
         let lane = 2 * key.partition(self.world.logs.len() as u32) as usize + mode;
         let mut encoded = AlignedVec::new();
         message.encode(&mut encoded);
+        if mode == 1 {
+            put_item(&mut self.queries[lane / 2], Ok(&encoded));
+        }
         let (group, position) = self.lanes[lane].caller.push(&encoded, || {
             self.groups.push(None);
             (self.world.now, self.groups.len() - 1)
@@ -170,7 +176,8 @@ impl<S: Service> Simulation<S> {
     }
 
     /// Stops the faults until all calls are answered and all messages and records have arrived. Then takes snapshots,
-    /// restarts two nodes, and compares the states of all three. Timers that are not due by then stay set.
+    /// restarts two nodes, and compares what all three save and answer to the earlier queries. Timers that are not due by
+    /// then stay set.
     ///
     /// # Errors
     /// When the service has panicked, is not deterministic, does not load what it has saved, or never comes to rest.
@@ -191,17 +198,14 @@ impl<S: Service> Simulation<S> {
             self.rest()?;
             for partition in 0..self.world.logs.len() {
                 let saved = self.world.nodes.each_ref().map(|node| {
-                    let mut bytes = Vec::new();
-                    node.seats[partition]
-                        .replica
-                        .state()
-                        .and_then(|state| state.save(&mut bytes).ok())
-                        .map(|()| bytes)
+                    let (state, mut bytes) = (node.seats[partition].replica.state()?, Vec::new());
+                    state.save(&mut bytes).ok()?;
+                    Some((bytes, state.query(&mut Turn::default(), &self.queries[partition])))
                 });
                 if saved.iter().any(|other| other.is_none() || *other != saved[0]) {
                     return Err(format!(
                         "the replicas of partition {partition} have different states after one has restarted: `save` \
-                         fails, `load` does not restore all of it, or the service is not deterministic"
+                         or `load` fails or leaves something out, or the service is not deterministic"
                     ));
                 }
             }
@@ -224,7 +228,8 @@ impl<S: Service> Simulation<S> {
                 return Ok(());
             }
             if self.world.now > until {
-                let why = restless.and_then(|(status, _)| status.problem);
+                // Only a leader knows why its output waits.
+                let why = restless.into_iter().chain(states).find_map(|(status, _)| status.problem);
                 return Err(format!(
                     "the service does not come to rest: {}",
                     why.as_deref().unwrap_or("it keeps sending")

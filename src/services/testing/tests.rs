@@ -243,6 +243,36 @@ fn state_that_a_snapshot_lacks_is_reported() {
 }
 
 #[test]
+fn state_that_a_snapshot_lacks_is_reported_if_only_queries_show_it() {
+    struct Unsaved(u64);
+
+    impl Service for Unsaved {
+        type Command = u64;
+        type Query = ();
+        type Answer = u64;
+
+        fn apply(&mut self, _: &mut Step<'_, Self>, add: &Archived<u64>) -> u64 {
+            self.0 += add.to_native();
+            0
+        }
+        fn query(&self, (): &()) -> u64 {
+            self.0
+        }
+        fn save(&self, _: u32, _: &mut dyn Write) -> io::Result<()> {
+            Ok(())
+        }
+        fn load(_: u32, _: &mut dyn Read) -> io::Result<Self> {
+            Ok(Self(0))
+        }
+    }
+
+    let mut run = Simulation::new(1, 1, || Unsaved(0));
+    run.call(0, &1);
+    run.query(0, &());
+    assert!(run.settle().unwrap_err().contains("different states"));
+}
+
+#[test]
 fn a_panic_stops_one_partition_until_its_command_is_skipped() {
     let mut run = ledger(3);
     run.settle().unwrap();
@@ -272,12 +302,15 @@ fn a_panic_stops_one_partition_until_its_command_is_skipped() {
 
 #[test]
 fn output_waits_for_its_topic() {
-    let mut run = Simulation::new(4, 1, Ledger::default);
-    run.call(0, &Command::Deposit { id: 0, account: 0, cents: 1 });
-    assert!(run.settle().unwrap_err().contains("cannot emit to \"journal\""));
-    run.create_topic("journal", 1);
-    run.settle().unwrap();
-    assert_eq!(run.emitted("journal").len(), 1);
+    for seed in 0..6 {
+        let mut run = Simulation::new(seed, 1, Ledger::default);
+        run.run_for(Duration::from_secs(5));
+        run.call(0, &Command::Deposit { id: 0, account: 0, cents: 1 });
+        assert!(run.settle().unwrap_err().contains("cannot emit to \"journal\""));
+        run.create_topic("journal", 1);
+        run.settle().unwrap();
+        assert_eq!(run.emitted("journal").len(), 1);
+    }
 }
 
 #[test]
