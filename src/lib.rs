@@ -35,7 +35,7 @@
 //! |---|---|
 //! | `node` | [`api`], which reaches other nodes over the Kafka protocol; enables `raft` and `swim` |
 //! | `kafka` | an alias for `node` |
-//! | `metrics` | [`Engine::metrics`], and `/metrics`, health and administration over HTTP |
+//! | `metrics` | `Engine::metrics`, and `/metrics`, health and administration over HTTP |
 //! | `metrics-prometheus` | an alias for `metrics` |
 //! | `compression` | compaction of compressed records, `compression.type`, and faster reading of zstd; needs a C compiler |
 //! | `tls` | encryption between nodes, TLS listeners and OAUTHBEARER; needs a C compiler |

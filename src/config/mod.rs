@@ -619,7 +619,8 @@ impl Default for Config {
                 unsent_bytes_max: 16 << 20,
             },
             admin: Admin {
-                addr: Some(local(9094)),
+                // A node without HTTP would refuse to start.
+                addr: cfg!(any(feature = "metrics", not(feature = "node"))).then(|| local(9094)),
                 access: AdminAccess::Auto,
                 metrics_user: None,
                 hosts: Vec::new(),
