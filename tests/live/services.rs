@@ -3,6 +3,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use highwater::config::{Config, NodeId};
@@ -25,7 +26,11 @@ enum Command {
     Clock,
     /// Only version 2 knows this.
     Double,
+    /// Waits for [`IS_RELEASED`].
+    Hold,
 }
+
+static IS_RELEASED: AtomicBool = AtomicBool::new(false);
 
 #[derive(Default)]
 struct Sum<const VERSION: u32>(u64);
@@ -43,6 +48,9 @@ impl<const VERSION: u32> Service for Sum<VERSION> {
             ArchivedCommand::Panic => panic!("this is the test's bad command"),
             ArchivedCommand::Clock => return SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64,
             ArchivedCommand::Double => self.0 *= u64::from(step.version()),
+            ArchivedCommand::Hold => {
+                wait_for("the release", || IS_RELEASED.load(Ordering::SeqCst).then_some(()))
+            }
         }
         self.0
     }
@@ -132,16 +140,21 @@ fn a_service_keeps_its_state_over_moves_trimming_and_restarts() {
     let passed = engine.consumer("passed").from(Start::Earliest).open().unwrap().next().wait().unwrap();
     assert_eq!(Vec::from_iter(passed.iter().map(|record| record.value().unwrap())), [b"7"]);
     assert_eq!(add(&sums, 2, 1).unwrap_err().kind(), ErrorKind::Unknown);
+    let absent = Remote::connect(&home.client.to_string()).unwrap().service::<Sum<1>>("none").unwrap_err();
+    assert!(absent.to_string().contains("there is no service `none`"), "{absent}");
     let page: Value =
         serde_json::from_str(&http_get(home.admin, "/api/services?name=sums").unwrap().1).unwrap();
     assert_eq!(page["services"][0]["replicas"][0]["status"]["stage"], "running", "{page}");
 
+    // Each group of calls allocates. While none is answered, their number does not depend on the node's speed.
+    drop(sums.call(partition(1), &Command::Hold));
     let mut answers = Vec::with_capacity(10_000);
     let allocations = allocation_counter::measure(|| {
         answers.extend((0..10_000).map(|_| sums.call(partition(1), &Command::Add(1))));
+        IS_RELEASED.store(true, Ordering::SeqCst);
         answers.drain(..).for_each(|answer| assert!(answer.wait().is_ok()));
     });
-    assert!(allocations.count_total < 5000, "{allocations:?}");
+    assert!(allocations.count_total < 1000, "{allocations:?}");
 }
 
 #[test]

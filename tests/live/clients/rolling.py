@@ -3,7 +3,8 @@
 tests/live/clients/rolling.py BINARY [ROUNDS [RECORDS_PER_SECOND]] [--from OTHER_BINARY]
 
 With --from the nodes run the other binary at first, and this one after their restart: an upgrade. If this one has consumer
-groups, a member subscribes while the versions are mixed, and must read and commit once all nodes are upgraded.
+groups, a member subscribes while the versions are mixed, and must read and commit once all nodes are upgraded. Share
+groups must be refused until then, and work afterwards.
 
 Fails when the client was told of an error, or when a record that was acknowledged is not read back. Prints how long
 records took to be acknowledged before the restarts and during them.
@@ -23,7 +24,7 @@ import threading
 import time
 import urllib.request
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, ShareConsumer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 TOPIC, PARTITIONS = "rolled", 12
@@ -209,6 +210,22 @@ def read_and_commit(member):
     print("ok      a member that subscribed during the upgrade reads and commits")
 
 
+def configure_queue(binary, node):
+    words = ["group", "alter", "queue", "--set", "share.auto.offset.reset=earliest", "-b", f"127.0.0.1:{node.client}"]
+    return subprocess.run([binary, *words], capture_output=True, text=True)
+
+
+def take_and_accept(binary, node):
+    def has_accepted():
+        return any(not job.error() for job in worker.poll(0.5)) and not any(worker.commit_sync().values())
+
+    wait_for("the settings of a share group", lambda: configure_queue(binary, node).returncode == 0)
+    with ShareConsumer({"bootstrap.servers": f"127.0.0.1:{node.client}", "group.id": "queue"}) as worker:
+        worker.subscribe([TOPIC])
+        wait_for("a worker to take and accept records", has_accepted)
+    print("ok      share groups began when all nodes had them")
+
+
 def main():
     arguments = argparse.ArgumentParser()
     arguments.add_argument("binary", type=os.path.abspath)
@@ -238,6 +255,11 @@ def roll(nodes, binary, rounds, rate):
     wait_for("all replicas in sync", lambda: are_in_sync(admin))
     has_groups = subprocess.run([binary, "group", "--help"], capture_output=True).returncode == 0
     wants_member, member = has_groups and nodes[0].command[0] != binary, None
+    had_queues, has_queues = (
+        subprocess.run([program, "group", "redrive", "--help"], capture_output=True).returncode == 0
+        for program in (nodes[0].command[0], binary)
+    )
+    gains_queues = has_queues and not had_queues
     load = Load(bootstrap, rate)
     try:
         time.sleep(2)
@@ -261,6 +283,8 @@ def roll(nodes, binary, rounds, rate):
                 )
                 if wants_member and member is None:
                     member = subscribe(node)
+                if gains_queues and nodes[-1].command[0] != binary:
+                    wait_for("the refusal of share groups", lambda: "upgrade" in configure_queue(binary, node).stderr)
                 time.sleep(1)
         during = told("during", load.take())
     finally:
@@ -270,6 +294,8 @@ def roll(nodes, binary, rounds, rate):
         is_encrypted = lambda node: set(node.metric("peer_connections_unencrypted")) == {0}
         wait_for("encryption between all nodes", lambda: all(map(is_encrypted, nodes)))
         print("ok      the upgraded nodes encrypt their connections")
+    if gains_queues:
+        take_and_accept(binary, nodes[0])
     lost = load.acked - read_all(bootstrap)
     print(f"{len(load.acked)} records acknowledged, {len(lost)} of them lost, {len(load.errors)} errors reached the client")
     print(f"p99 during the restarts: {during / before:.1f} times that before")
