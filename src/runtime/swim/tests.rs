@@ -238,6 +238,11 @@ async fn rule_1_datagrams_recorded_between_running_members_change_nothing_when_t
         for (n, member) in members.iter_mut().enumerate() {
             // Datagrams that still wait in the socket are not recordings.
             member.take_turn();
+            // Nor is one that was dropped before gossip made its sender known: it may still arrive once, as if delayed.
+            for (_, bytes) in record[before..].iter().filter(|(to, _)| *to == at[n]) {
+                stranger.send_to(bytes, at[n]).unwrap();
+                member.take_turn();
+            }
             member.events.clear();
             let table = |member: &Swim| -> Vec<_> {
                 let all = member.members();
