@@ -24,7 +24,7 @@ BARRIER = "__barrier"
 STARTED_MS = int(time.time() * 1000)
 
 # `path` names a field, with the subject of each list item in brackets. `beside` is Kafka's structure around the field.
-Difference = collections.namedtuple("Difference", "path kafka ours beside")
+Difference = collections.namedtuple("Difference", "path kafka ours beside request", defaults=[None])
 
 
 def batches(records):
@@ -205,6 +205,7 @@ def main():
     intended, unintended = collections.Counter(), collections.Counter()
 
     def judge(found, place, request=""):
+        found = found._replace(request=request)
         reasons = (why for path, holds, why in DIFFERENCES if re.fullmatch(f"(.*: )?(.*/)?(?:{path})", found.path) and holds(found))
         if why := next(reasons, None):
             intended[why] += 1

@@ -2,6 +2,7 @@
 
 # Fields whose values each broker has by itself: words, addresses, and sizes on its disk.
 OWN = {"ErrorMessage", "AcknowledgeErrorMessage", "ClusterId", "Port", "LogDir", "TotalBytes", "UsableBytes", "PartitionSize"}
+TIERED = {"Name": "remote.storage.enable", "Value": "true"}
 
 
 def always(_):
@@ -60,6 +61,8 @@ DIFFERENCES = [
      lambda d: [each for each in d.kafka if each["Source"] != 5] == d.ours[:-1],
      "Synonyms end with the default also where Kafka has its own in hours."),
     (r"CreateTopics\..*\.Value", lambda d: d.kafka.strip().lower() == d.ours, "Values are shown as DescribeConfigs shows them."),
+    (r"CreateTopics\..*\.ErrorCode", lambda d: d.kafka == 40 and d.ours != 0 and any(TIERED in t["Configs"] for t in d.request["Topics"]),
+     "A tiered topic's other faults are reported before the lack of a bucket, which only the control core knows."),
     (r".*AlterConfigs\.Responses\[4 1?\]\.ErrorCode", codes([-1, 42], [40]),
      "A bad value is INVALID_CONFIG for brokers as it is for topics."),
     (r"IncrementalAlterConfigs\.Responses\[2 .*\]\.ErrorCode", lambda d: d.kafka == 40 and (d.ours in (3, 17) or "[2 ]" in d.path),
