@@ -74,6 +74,7 @@ class Deploy(unittest.TestCase):
         kafka, peers, admin = free_addresses(3)
         (self.work / "secret").write_text(os.urandom(16).hex())
         keys = [f"cluster.cluster_addr={peers}", f"cluster.seeds={peers}", f"security.cluster_secret_file={self.work}/secret"]
+        keys += [f"storage.remote.url=file://{self.work}/bucket"]
         command = [BINARY, "serve", "--config", TUNING / "kubernetes/node.yaml", "--profile", "dev", "--set=log.level=warn",
                    "--data-dir", self.work / "data", "--listen", kafka, "--admin", admin, *(f"--set={key}" for key in keys)]
 
@@ -108,6 +109,9 @@ class Deploy(unittest.TestCase):
             known = set(re.findall(r"# TYPE (\w+)", get("/metrics")))
         # A node has these only with TLS.
         known |= set(re.findall(r"highwater_tls_\w+", (TUNING.parent / "src/runtime/metrics/certificates.rs").read_text()))
+        # It has this one only while uploads are stuck.
+        self.assertIn('"bucket_disk_full_in_seconds"', (TUNING.parent / "src/runtime/metrics/bucket.rs").read_text())
+        known.add("highwater_bucket_disk_full_in_seconds")
         for file in (TUNING / "monitoring").iterdir():
             used = {name.removesuffix("_bucket") for name in re.findall(r"(?:highwater|process)_\w+", file.read_text())}
             self.assertEqual(used - known, set(), file)
