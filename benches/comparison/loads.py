@@ -61,6 +61,17 @@ class Load:
         return f"{self.nodes} {self.durability} {'quiet ' if self.neighbour else ''}{self.name}"
 
     @property
+    def is_compared(self) -> bool:
+        """Whether the pages show Kafka's figure.
+
+        Three JVMs on few cores mostly compile, which matters less to a failover, since that waits for a timeout.
+        The quiet client sends more single records than Kafka can flush, so its latency would be the length of the run.
+        """
+        if self.nodes == 3:
+            return self.mode == "failover"
+        return not (self.neighbour and self.durability == "fsync")
+
+    @property
     def section(self) -> str:
         if self.neighbour:
             return QUIET
@@ -83,11 +94,11 @@ def quiet(neighbour: Neighbour, nodes: int = 1, history: str = "") -> list[Load]
     ]
 
 
-def reads(what: str, history: str, consumers: int = 1) -> list[Load]:
+def reads(what: str, history: str, consumers: int = 1, headline: str = "") -> list[Load]:
     command, records = f"consume -c {consumers}", consumers * READ_RECORDS
     return [
-        Load(1, "", f"read {what} {how}", command, ways=way, records=records, history=history)
-        for how, way in (("from disk", Way.COLD), ("again", Way.AGAIN))
+        Load(1, "", f"read {what} {how}", command, ways=way, records=records, headline=title, history=history)
+        for how, way, title in (("from disk", Way.COLD, headline), ("again", Way.AGAIN, ""))
     ]
 
 
@@ -104,7 +115,7 @@ BESIDE_OTHERS = [
     *quiet(Neighbour.SCRUBBER, history=BULK),
     *reads("batches of 1 MB", BULK),
     *reads("them with 4 consumers", BULK, 4),
-    *reads("batches of 16 KB in 64 partitions", SMALL_BATCHES),
+    *reads("batches of 16 KB in 64 partitions", SMALL_BATCHES, headline="history in batches of 16 KB, read from disk"),
 ]
 ON_NEW_NODES = [
     Load(1, "fsync", "1 in flight, new directory", "produce", "p99.9", Way.NEW | Way.FRESH | Way.LONG),

@@ -8,12 +8,12 @@ import re
 import statistics
 import subprocess
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from . import plot, table
 from .brokers import KAFKA_VERSION
-from .loads import BESIDE_KAFKA, SECTIONS
+from .loads import BESIDE_KAFKA, HISTORY, SECTIONS
 from .rounds import Runs
 from .setting import Setting
 from .table import Row
@@ -21,6 +21,8 @@ from .table import Row
 BEGIN, END = "<!-- figures -->", "<!-- /figures -->"
 README, PAGE, PLOT = "README.md", "docs/benchmarks.md", "docs/benchmarks.svg"
 KAFKA = f"Kafka {KAFKA_VERSION.removesuffix('.0')}"
+# What the figures in memory cost. Kafka has handed a record to the kernel when it answers, and Highwater has not.
+LOSS = ("in memory (`replicated`) with one replica: what `kill -9` loses", "the last 50 ms, more if the disk is behind", "nothing")
 
 
 @dataclass(frozen=True)
@@ -90,31 +92,52 @@ def around(path: Path) -> tuple[str, str]:
     return before + BEGIN, END + after
 
 
+def shown(origin: Origin, rows: Sequence[Row]) -> list[Row]:
+    """Returns the rows as they are published: with Kafka only where it is compared, and naming a lack of runs."""
+    return [replace(row, theirs=row.theirs if row.load.is_compared else Runs(), rounds=origin.rounds) for row in rows]
+
+
+def sampling(origin: Origin) -> str:
+    if origin.rounds == 1:
+        return "Each figure is from one run."
+    return f"A figure is the median of {origin.rounds} runs unless it names fewer."
+
+
 def page(origin: Origin, rows: Sequence[Row], other: str) -> str:
     duration = re.sub(r"(?<=\d)(?=[a-z])", " ", origin.duration)
     parts = [
         f"Commit {origin.commit} beside {KAFKA}, on {origin.processor}, {origin.machine}.",
-        f"Each figure is the median of {origin.rounds} runs of {duration} or of a fixed size. The two brokers take turns.",
+        f"{sampling(origin)} A run lasts {duration} or has a fixed size. The two brokers take turns.",
+        "Kafka's cell is empty where its figure [would mislead](#loads-that-are-not-compared).",
     ]
     for section in SECTIONS:
-        group = [row for row in rows if row.load.section == section]
+        group = [row for row in shown(origin, rows) if row.load.section == section]
         parts.append("\n".join([table.head(section, KAFKA), *(row.markdown() for row in group)]))
         if shares := [share for row in group if (share := row.theirs.median("compiling")) is not None]:
             parts.append(f"In the median load, Kafka's JIT compiler still took {statistics.median(shares):.0%} of its CPU time.")
-    return "\n\n".join(filter(None, [*parts, "\n".join(table.shortfalls(rows, other, origin.rounds))]))
+    troubled = [row for row in rows if row.ours.failures or row.theirs.failures or not row.ours.samples]
+    return "\n\n".join(filter(None, [*parts, "\n".join(table.shortfalls(troubled, other, origin.rounds))]))
+
+
+def headline(row: Row) -> str:
+    name = row.load.headline
+    if row.load.section == HISTORY and (ratio := row.ratio()):
+        name += f": {'about half' if 0.45 <= ratio <= 0.55 else f'{ratio:.0%}'} of Kafka's rate"
+    return table.line(name, *(row.figure(runs) + row.fewer(runs) for runs in (row.ours, row.theirs)))
 
 
 def headlines(origin: Origin, rows: Sequence[Row]) -> str:
-    ordered = [row for section in SECTIONS for row in rows if row.load.headline and row.load.section == section]
+    ordered = [row for section in SECTIONS for row in shown(origin, rows) if row.load.headline and row.load.section == section]
     return "\n".join([
-        f"Medians at commit {origin.commit} on {origin.processor}, which the client and all nodes share.",
+        f"Commit {origin.commit} on {origin.processor}, which the client and all nodes share. {sampling(origin)}",
         f"Records have 1 KiB and `acks=all`. [Benchmarks]({PAGE}) has the method, the command and all other figures.",
         "",
         table.line("", "Highwater", KAFKA),
         "|---|---|---|",
-        *(table.line(row.load.headline, row.figure(row.ours), row.figure(row.theirs)) for row in ordered),
+        *map(headline, ordered),
+        table.line(*LOSS),
         "",
-        f"![The ratio of Highwater to {KAFKA} for each load]({PLOT})",
+        f"![The ratio of Highwater to {KAFKA} for each load that is compared]({PLOT})",
     ])
 
 
@@ -126,4 +149,4 @@ def write(root: Path, origin: Origin, measured: Sequence[Row], other: str) -> No
         before, after = around(root / name)
         (root / name).write_text(f"{before}\n\n{text}\n\n{after}")
     caption = f"Commit {origin.commit}, {origin.processor}, records of 1 KiB, acks=all."
-    (root / PLOT).write_text(plot.draw(rows, KAFKA, caption))
+    (root / PLOT).write_text(plot.draw(shown(origin, rows), KAFKA, caption))

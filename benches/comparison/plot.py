@@ -49,6 +49,7 @@ def draw(rows: Sequence[Row], other: str, caption: str) -> str:
             left, right = sorted((even, x_of(ratio)))
             kind = "won" if ratio >= 1 else "lost"
             label = row.label(quote="") + (f": {row.load.by}" if row.load.by.startswith("p") else "")
+            label += row.fewer(min(row.ours, row.theirs, key=lambda runs: len(runs.samples)))
             parts += [
                 text(MARGIN, y, label),
                 f'<rect class="{kind}" x="{left:.1f}" y="{y - 11}" width="{right - left:.1f}" height="13"/>',

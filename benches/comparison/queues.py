@@ -48,7 +48,15 @@ class Contender:
         return self.ask("trickle", int(RATE * self.brokers.setting.seconds))
 
 
-def measure(setting: Setting, both: Sequence[Contender], load: Callable[[Contender], Figures], practices: int, **labels: str) -> None:
+def measure(
+    setting: Setting,
+    both: Sequence[Contender],
+    load: Callable[[Contender], Figures],
+    practices: int,
+    *,
+    is_compared: bool = True,
+    **labels: str,
+) -> None:
     """Prints a row of medians for each figure that has a label. The first runs let the JVM compile, and are thrown away."""
 
     def run(contender: Contender) -> Figures:
@@ -62,7 +70,8 @@ def measure(setting: Setting, both: Sequence[Contender], load: Callable[[Contend
     for figure, label in labels.items():
         ours, theirs = (statistics.median(pair[side][figure] for pair in rounds) for side in (0, 1))
         more, less = (ours, theirs) if figure == "rate" else (theirs, ours)
-        print(line(label, text_of(figure, ours), text_of(figure, theirs), f"**{number(more / less, 2)}**" if less else ""), flush=True)
+        kafka = [text_of(figure, theirs), f"**{number(more / less, 2)}**" if less else ""] if is_compared else ["", ""]
+        print(line(label, text_of(figure, ours), *kafka), flush=True)
 
 
 def compare(setting: Setting, target: Path) -> None:
@@ -79,7 +88,8 @@ def compare(setting: Setting, target: Path) -> None:
             stack.callback(client.kill)
             both.append(Contender(brokers, client))
         print("| load | Highwater | Kafka | ratio |\n|---|---|---|---|")
-        measure(setting, both, Contender.first, 1, first="from subscribing to the first record")
+        # Kafka assigns partitions with a later heartbeat, so its figure would be the heartbeat interval.
+        measure(setting, both, Contender.first, 1, is_compared=False, first="from subscribing to the first record")
         for contender in both:
             contender.ask("join")
         backlog = f"{WORKERS} workers, a backlog in {PARTITIONS} partitions"

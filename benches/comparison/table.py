@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from .loads import NO_NODE, Load
 from .rounds import Runs
@@ -38,6 +38,8 @@ class Row:
     load: Load
     ours: Runs
     theirs: Runs
+    # How many runs a figure is said to have. One that has fewer names its own number.
+    rounds: int = field(default=0, kw_only=True)
 
     def label(self, quote: str = "`") -> str:
         return f"{quote}{self.load.durability}{quote}, {self.load.name}" if self.load.durability else self.load.name
@@ -45,6 +47,11 @@ class Row:
     def figure(self, runs: Runs) -> str:
         """Returns the figure by which the load is compared."""
         return text_of(self.load.by, runs.median(self.load.by)) or ("failed" if runs.failures else "")
+
+    def fewer(self, runs: Runs) -> str:
+        """Returns what follows a figure that has fewer runs than the others."""
+        count = len(runs.samples)
+        return f" ({count} run{'s' if count > 1 else ''})" if 0 < count < self.rounds else ""
 
     def lead(self, ours: float, theirs: float) -> float:
         return ours / theirs if self.load.by == "rate" else theirs / ours
@@ -64,7 +71,7 @@ class Row:
         return f"**{number(ratio, 2)}**{spread}"
 
     def cells(self, runs: Runs) -> list[str]:
-        first = f"**{self.figure(runs)}**" if runs.samples else self.figure(runs)
+        first = f"**{self.figure(runs)}**{self.fewer(runs)}" if runs.samples else self.figure(runs)
         # The rate and the percentiles of a failover say no more than its one figure.
         others = [] if self.load.mode == "failover" else [name for name in ("rate", "p50", "p99") if name != self.load.by]
         if self.load.neighbour:
