@@ -5,7 +5,7 @@
 //!
 //! The modules form four layers. A module imports only from lower layers.
 //! - Layer 0, shared types: [`ids`], [`time`], [`batch`], [`frame`], [`mail`], [`stats`], [`observation`],
-//!   [`transaction`], `repair`, and [`stream`] (the replication protocol between shards of different nodes)
+//!   [`transaction`], `marks`, `repair`, and [`stream`] (the replication protocol between shards of different nodes)
 //! - Layer 1, pure: [`partition`] (one replica's role, offsets, fencing, producers and waiting requests) and
 //!   [`log`] (journal, segments and recovery, which return disk operations instead of performing them)
 //! - Layer 2, pure: [`front`] (the interface that a client protocol implements) and
@@ -23,6 +23,8 @@ pub mod ids;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod log;
 pub mod mail;
+#[doc(hidden)]
+pub mod marks;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod observation;
 pub mod partition;

@@ -10,6 +10,7 @@ use crate::batch::{self, BatchError, BatchHeader};
 use crate::ids::{ConnId, LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::mail::{Durability, ReadEnds};
+use crate::marks::{self, Branch};
 use crate::partition::Partition;
 use crate::partition::follower::{Misfit, Truncation};
 use crate::shard::io::Out;
@@ -310,6 +311,7 @@ impl Replication {
         }
         let done = match truncation {
             Truncation::Cut { end: cut } if cut < end => {
+                marks::reach(Branch::FollowerTruncates);
                 self.counters.truncations += 1;
                 if cut < high_watermark {
                     self.counters.truncations_below_high_watermark += 1;
