@@ -90,8 +90,11 @@ impl FeatureLevel {
     pub const QUEUES: Self = Self(8);
     /// At this level and above, topics may keep their history in a bucket.
     pub const TIERS: Self = Self(9);
+    /// Nodes that support this level refuse to truncate committed records for a leader that could do better. At this
+    /// level and above, the metadata holds the verdicts on such vetoes.
+    pub const VETO: Self = Self(10);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(9);
+    pub const HIGHEST: Self = Self(10);
 }
 
 impl Default for FeatureLevel {
