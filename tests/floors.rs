@@ -48,6 +48,7 @@ const PACKAGES: [Package; 2] = [
             ("handoff", Pure(0)),
             ("stream", Pure(0)),
             ("mail", Pure(0)),
+            ("marks", Pure(0)),
             ("quorum", Pure(0)),
             ("repair", Pure(0)),
             ("stats", Pure(0)),
