@@ -24,6 +24,22 @@ macro_rules! marks {
 }
 
 marks! {
+    /// The controller elects a member of the ELR, because the ISR is empty.
+    ElrElected,
+    /// The controller elects the last leader, because the ISR and the ELR are empty.
+    LastLeaderElected,
+    /// The controller elects a replica that may lack committed records.
+    UncleanElected,
+    /// The controller passes a lead to a replica outside the ISR.
+    HandoverLeavesIsr,
+    /// The controller refuses to pass a lead on, because the successor cannot lead.
+    HandoverRefused,
+    /// The controller refuses an ISR with a node that is fenced, stopping or registered anew.
+    IsrMemberIneligible,
+    /// A proposed ISR is too small to confirm the copies of a quorum.
+    IsrTooSmallToConfirm,
+    /// The assured copies of a partition fall, because a holder is removed or has lost records.
+    AssuredFalls,
     /// A follower truncates where its leader's log diverges.
     FollowerTruncates,
 }

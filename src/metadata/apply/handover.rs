@@ -2,6 +2,7 @@
 //!
 //! This module runs on the control core, and is pure and deterministic.
 
+use highwater_shards::marks::{self, Branch};
 use highwater_shards::repair::Handover;
 
 use crate::delta::Delta;
@@ -26,10 +27,17 @@ impl Image {
         let mut new = old.clone();
         if is_fit {
             // A successor from outside the ISR has more than its members, which must catch up with it.
-            let isr = if old.isr.contains(&to) { old.isr.clone() } else { vec![to] };
+            let isr = if old.isr.contains(&to) {
+                old.isr.clone()
+            } else {
+                marks::reach(Branch::HandoverLeavesIsr);
+                vec![to]
+            };
             let led = PartitionState { leader: Some(to), ..new };
             new = self.settle(id, &led, Target { isr, ..Target::of(old) }, &rules).unwrap_or(led);
             new.leader_epoch.0 = old.leader_epoch.0 + 1;
+        } else {
+            marks::reach(Branch::HandoverRefused);
         }
         // Also after a refusal, the new partition epoch tells the leader that its request can no longer be granted.
         new.partition_epoch.0 = old.partition_epoch.0 + 1;

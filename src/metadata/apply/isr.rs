@@ -4,6 +4,7 @@
 //! This module runs on the control core, and is pure and deterministic.
 
 use highwater_shards::ids::{PartitionId, TopicId};
+use highwater_shards::marks::{self, Branch};
 
 use super::quorum::{commit, wanted};
 use crate::command::{AlterIsr, NewIsr};
@@ -44,6 +45,8 @@ impl Image {
             .filter(|wanted| wanted.is_none() || isr.len() >= rules.effective_min(old));
         if confirmed.is_some() {
             (spoken.isr, spoken.elr) = (isr.clone(), Vec::new());
+        } else if quorum.is_some() {
+            marks::reach(Branch::IsrTooSmallToConfirm);
         }
         let assured = confirmed.unwrap_or(quorum.map(|quorum| quorum.assured));
         let target = Target { isr, ..Target::of(&spoken) };
@@ -115,6 +118,7 @@ impl Image {
             // A stopping leader keeps the partitions that no one else can lead, and stays in their ISR.
             let eligible = |info: &&std::sync::Arc<_>| is_eligible(info, *epoch, *node == sender);
             if self.nodes.get(node).filter(eligible).is_none() {
+                marks::reach(Branch::IsrMemberIneligible);
                 let words = format!(
                     "node {node} cannot be in the ISR of partition {id}: it is fenced, stopping, removed or registered anew"
                 );

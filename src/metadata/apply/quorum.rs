@@ -6,6 +6,7 @@
 //! it, and rises only by the leader's ISR proposal, which *confirms* that its members have the wanted copies.
 
 use highwater_shards::ids::{NodeId, PartitionId};
+use highwater_shards::marks::{self, Branch};
 use highwater_shards::quorum::Quorum;
 
 use crate::election::Commit;
@@ -80,6 +81,9 @@ impl Image {
     ) {
         let Some(assured) = self.assured(id, of_topic, old) else { return };
         let left = copies_left(assured, old, |node| new.isr.contains(node) || new.elr.contains(node));
+        if left < assured {
+            marks::reach(Branch::AssuredFalls);
+        }
         // If no copy is sure to be left, an election asks every holder.
         self.assure(id, Some(left.max(1)), wanted(of_topic, new));
     }

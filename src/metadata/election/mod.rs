@@ -18,6 +18,7 @@
 use std::sync::Arc;
 
 use highwater_shards::ids::NodeId;
+use highwater_shards::marks::{self, Branch};
 use imbl::OrdMap;
 
 use super::image::{NodeInfo, PartitionState};
@@ -136,6 +137,7 @@ pub(crate) fn settle_under(
         Some(Choice::Clean(leader)) => {
             new.leader = Some(leader);
             if !new.isr.contains(&leader) {
+                marks::reach(Branch::ElrElected);
                 new.isr = vec![leader];
                 new.elr.retain(|node| *node != leader);
             }
@@ -258,11 +260,14 @@ fn choose(old: &PartitionState, new: &PartitionState, elect: Elect, rules: &Rule
         // A last leader that has restarted is fenced, and is not elected before its new incarnation serves.
         let last = new.last_leader.filter(|last| new.replicas.contains(last) && can(last));
         if let Some(leader) = last {
+            marks::reach(Branch::LastLeaderElected);
             return Some(Choice::Last(leader));
         }
     }
     if rules.unclean || elect == Elect::Unclean {
-        return new.replicas.iter().find(|node| can(node)).map(|node| Choice::Unclean(*node));
+        let leader = new.replicas.iter().find(|node| can(node))?;
+        marks::reach(Branch::UncleanElected);
+        return Some(Choice::Unclean(*leader));
     }
     None
 }
