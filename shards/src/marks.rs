@@ -40,6 +40,44 @@ marks! {
     IsrTooSmallToConfirm,
     /// The assured copies of a partition fall, because a holder is removed or has lost records.
     AssuredFalls,
+    /// A leaving log is frozen, and its last piece is written out.
+    HandoffFrozen,
+    /// The write that decides a handoff begins.
+    HandoffDeciding,
+    /// A replica has arrived at its new shard, and neither checkpoint says so yet.
+    HandoffArrived,
+    /// A replica that had begun to leave its shard stays.
+    HandoffGivenUp,
+    /// A shard holds its requests until a barrier has passed the old owner.
+    HandoffBarrier,
+    /// A replica arrives at a shard that is stopping.
+    HandoffMeetsStop,
+    /// Recovery restores a log that arrived after the checkpoint.
+    ArrivalRestored,
+    /// Recovery has only the folder of a log that has arrived from another shard.
+    ArrivalRebuilt,
+    /// Recovery finds the checkpoint damaged.
+    CheckpointDamaged,
+    /// Recovery finds the checkpoint older than the journal.
+    CheckpointOlder,
+    /// A log that was rebuilt from its segments is truncated to where the journal continues.
+    RebuiltLogMeetsJournal,
+    /// Recovery repeats a deletion that the journal lacks.
+    DropRepeated,
+    /// The journal ends earlier than other files say, so its positions are used again.
+    JournalEndLost,
+    /// Recovery skips damaged entries of the journal.
+    JournalEntriesLost,
+    /// Recovery gives up uncommitted records that lost entries may have truncated.
+    SalvageRewinds,
+    /// A log is found without a checkpoint, and may have begun earlier.
+    LogStartUnknown,
+    /// Damage hides the place at which a segment must be truncated.
+    TruncationInDamage,
+    /// A segment's file is missing or too short.
+    SegmentFileLacking,
+    /// A repaired segment takes the place of the damaged one, and no checkpoint says so yet.
+    SegmentReplaced,
     /// A follower truncates where its leader's log diverges.
     FollowerTruncates,
 }

@@ -14,6 +14,7 @@ use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::log::Slot;
 use crate::log::storage::Detached;
 use crate::mail::{Answer, Op, PartitionError, ReplyTo, ShardMail, ToControl, Token};
+use crate::marks::{self, Branch};
 use crate::partition::Partition;
 use crate::partition::waiters::Waiter;
 use crate::time::Instant;
@@ -146,6 +147,7 @@ impl<F: Front> Shard<F> {
                 self.timers.set(Timer::Handoff, now + DRAIN_MAX);
             }
             Stage::Draining if self.replicas.is_drained(slot) => {
+                marks::reach(Branch::HandoffFrozen);
                 leaving.stage = Stage::Frozen;
                 self.replicas.storage.freeze();
             }
@@ -169,6 +171,7 @@ impl<F: Front> Shard<F> {
 
     fn stay(&mut self) {
         let Some(Leaving { handoff, slot, held, role, .. }) = self.handoffs.leaving.take() else { return };
+        marks::reach(Branch::HandoffGivenUp);
         self.timers.cancel(Timer::Handoff);
         self.replicas.storage.stay();
         self.replication.thaw(slot, &role);
@@ -269,6 +272,7 @@ impl<F: Front> Shard<F> {
         // The old owner's requests take one way before and after.
         if self.remote_ops > 0 && handoff.from != self.config.shard {
             self.handoffs.rerouting = Some((handoff.partition, Vec::new()));
+            marks::reach(Branch::HandoffBarrier);
             self.mail(handoff.from, ShardMail::Handoff(Mail::Barrier(handoff, self.config.shard)));
         } else {
             self.handoffs.rerouted = Some(handoff.number);
@@ -306,11 +310,13 @@ impl<F: Front> Shard<F> {
         let Parcel { partition, log, waiters, role } = parcel;
         waiters.iter().for_each(|waiter| self.take_back(waiter.reply_to, true));
         if self.stop != Stop::No {
+            marks::reach(Branch::HandoffMeetsStop);
             // The next start finds the log in the note of the handoff.
             self.handoffs.routes.remove(&handoff.partition);
             let refusal = Answer::Appended(Err(PartitionError::NotLeader));
             return waiters.iter().for_each(|waiter| self.replicas.answer(waiter.reply_to, refusal.clone()));
         }
+        marks::reach(Branch::HandoffArrived);
         let slot = self.replicas.attach(partition, log, waiters);
         self.replication.attach(&mut self.replicas, slot, role);
         self.report(Report::Arrived(handoff.number));

@@ -10,6 +10,7 @@ use std::time::Duration;
 use highwater_shards::handoff::{Arrival, Handoff, Order, Position, Report};
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::mail::FromControl;
+use highwater_shards::marks::{self, Branch};
 use highwater_shards::time::Instant;
 
 use super::{Control, Phase, Timer};
@@ -253,6 +254,7 @@ impl Control {
             return None;
         }
         self.arrivals.insert(partition, arrival.clone());
+        marks::reach(Branch::HandoffDeciding);
         current.step = Step::Deciding;
         Some((partition, to))
     }

@@ -14,6 +14,7 @@ use crate::handoff::{Homes, Position};
 use crate::ids::PartitionId;
 use crate::log::Lsn;
 use crate::log::checkpoint::{Checkpoint, LogState};
+use crate::marks::{self, Branch};
 
 impl Storage {
     /// Call this before the first disk operation.
@@ -58,6 +59,7 @@ impl Storage {
             if is_known || self.arrived_at(partition).is_none() {
                 continue;
             }
+            marks::reach(Branch::ArrivalRestored);
             match arrival.state.as_ref().and_then(|bytes| Checkpoint::parse(bytes).ok()?.logs.pop()) {
                 Some(state) => self.restore(state, Vec::new()),
                 None => missing.push_back(partition),

@@ -27,6 +27,7 @@ use crate::log::disk::{DiskEvent, DiskOp, FileName};
 use crate::log::journal::{Journal, JournalStart, OnDamage, RecoveryReport};
 use crate::log::segment::SegmentMeta;
 use crate::log::{FatalReason, Lsn, Note, Slot};
+use crate::marks::{self, Branch};
 use crate::transaction::ledger::Entry;
 
 /// Maximum number of logs that are restored in one event loop iteration.
@@ -140,6 +141,7 @@ impl Storage {
         if missing.is_empty() {
             return self.begin_journal(start);
         }
+        marks::reach(Branch::ArrivalRebuilt);
         recovery.stage = Stage::Rebuilding(Box::new(Rebuild::of(missing, start)));
         self.step_rebuild();
     }
@@ -176,6 +178,7 @@ impl Storage {
                 return self.fail(FatalReason::CheckpointFormat { version });
             }
             Err(bad) => {
+                marks::reach(Branch::CheckpointDamaged);
                 tracing::error!(%shard, %bad, "the checkpoint is damaged; rebuilding the logs from their segments");
                 return self.begin_rebuild(Start::Rebuilt);
             }
@@ -195,6 +198,7 @@ impl Storage {
     /// Begins recovery again, because the checkpoint is an older copy. No file was changed yet.
     pub(super) fn recover_without_checkpoint(&mut self) {
         let shard = self.config.journal.shard;
+        marks::reach(Branch::CheckpointOlder);
         tracing::error!(%shard, "the checkpoint is older than the journal; rebuilding the logs from their segments");
         for slot in self.slots().collect::<Vec<_>>() {
             self.forget_expiry(slot);
@@ -394,6 +398,7 @@ impl Storage {
             partition = %log.partition, end = %log.end, %base,
             "truncating the rebuilt log to where the journal continues"
         );
+        marks::reach(Branch::RebuiltLogMeetsJournal);
         self.rewind(slot, base, lsn, false);
         self.recovery()
             .expect("entries are replayed in recovery")
@@ -512,6 +517,7 @@ impl Storage {
     /// The entry precedes all other appends, and the folder is removed once the entry is durable. Without the entry,
     /// losing the checkpoint would revive the deleted log and mix it with a recreated partition.
     fn drop_again(&mut self, partition: PartitionId) {
+        marks::reach(Branch::DropRepeated);
         let gone = self.removals.tombs.get(&partition).copied().unwrap_or(Lsn::ZERO);
         let slot = self.add(Log::new(partition, gone));
         self.by_id.remove(&partition);
@@ -523,6 +529,7 @@ impl Storage {
     /// damaged journal, because new entries will reuse the positions past that end.
     fn forget_lost_places(&mut self) {
         let last = self.journal.as_ref().expect("it was just recovered").last_lsn();
+        marks::reach(Branch::JournalEndLost);
         for log in self.logs.iter_mut().flatten() {
             log.moved.lsn = log.moved.lsn.min(last);
             log.last = log.last.min(last);

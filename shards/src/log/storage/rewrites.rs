@@ -18,6 +18,7 @@ use crate::log::disk::{ASIDE, DiskEvent, FolderName, SegmentName};
 use crate::log::repair::{Next, Rewrite, Walk};
 use crate::log::segment::SegmentMeta;
 use crate::log::{Note, Slot};
+use crate::marks::{self, Branch};
 use crate::time::Instant;
 
 #[derive(Debug)]
@@ -210,6 +211,7 @@ impl Storage {
     fn replace_segment(&mut self, slot: Slot, old: Option<SegmentName>, new: SegmentMeta) {
         let log = self.logs[slot.0 as usize].as_deref_mut().expect("it is live");
         let at = log.segments.partition_point(|segment| segment.base < new.base);
+        marks::reach(Branch::SegmentReplaced);
         let before = log.segment_bytes;
         if let Some(name) = old {
             assert_eq!(name, log.name(&log.segments[at]), "segments do not change under a rewrite");

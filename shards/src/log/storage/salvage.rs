@@ -12,6 +12,7 @@ use crate::log::checkpoint::LogState;
 use crate::log::journal::{OnDamage, RecoveryReport};
 use crate::log::storage::Owned;
 use crate::log::{Lsn, Mark, Note, Slot};
+use crate::marks::{self, Branch};
 
 /// What recovery knows of one log at the entry that it replays.
 #[derive(Clone, Copy, Debug, Default)]
@@ -65,6 +66,7 @@ impl Storage {
 
     /// Notes that entries up to `upto` are lost, of one partition or of any.
     pub(super) fn on_lost(&mut self, partition: Option<PartitionId>, upto: Lsn) {
+        marks::reach(Branch::JournalEntriesLost);
         self.has_lost_logs |= partition.is_none();
         let slots: Vec<Slot> = match partition {
             Some(partition) => self.replayed_log(partition, upto).into_iter().collect(),
@@ -86,6 +88,7 @@ impl Storage {
         let is_doubtful = before.is_behind_damage && before.is_replicated && before.epoch != epoch;
         if base < log.end || is_doubtful {
             self.rewind(slot, before.committed.max(log.start).min(base), lsn, lsn <= before.noted);
+            marks::reach(Branch::SalvageRewinds);
         }
         let end = self.log(slot).expect("the caller found it").end;
         if end < base {
@@ -105,6 +108,7 @@ impl Storage {
     /// Lets a log that was found without a checkpoint begin at offset 0, with a hole before `first`. Other replicas know
     /// whether those records were deleted.
     pub(super) fn doubt_start(&mut self, slot: Slot, first: Offset) {
+        marks::reach(Branch::LogStartUnknown);
         self.note_missing(slot, Offset::ZERO..first, false);
         self.change_damage(slot, |damage| damage.is_start_unknown = true);
     }

@@ -21,6 +21,7 @@ use crate::log::reader::index_bytes_max;
 use crate::log::repair::{Step, Walk};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::index::Index;
+use crate::marks::{self, Branch};
 use crate::time::Instant;
 
 const SLICES_MAX: u64 = 1024;
@@ -131,6 +132,7 @@ impl Storage {
 
     /// Notes that a segment's file is missing or too short.
     pub(super) fn on_file_lacking(&mut self, slot: Slot, segment: &SegmentMeta) {
+        marks::reach(Branch::SegmentFileLacking);
         self.on_damaged(slot, segment, segment.base..segment.base);
         self.check_segment(slot, segment.base);
     }

@@ -16,6 +16,7 @@ use crate::log::segment::format::{SEGMENT_HEADER_BYTES, Seed};
 use crate::log::segment::index::Index;
 use crate::log::segment::scan::{Check, Scanned, Scanner};
 use crate::log::{FatalReason, Note, Slot};
+use crate::marks::{self, Branch};
 
 impl Storage {
     pub(super) fn on_work_event(&mut self, what: UnderWay, event: DiskEvent) {
@@ -374,6 +375,7 @@ impl Storage {
         let removed: Vec<SegmentMeta> = segments.drain(at + 1..).collect();
         segments[at].end = end;
         self.reader.forget(log.name(&segments[at]));
+        marks::reach(Branch::TruncationInDamage);
         self.on_damaged(slot, &segments[at], Offset(end.0 - 1)..end);
         let then = Then::Noted { lsn, segments, start, end, grows: Growth::Closed };
         if self.amend(slot, &removed, VecDeque::new(), then) {
