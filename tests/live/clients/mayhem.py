@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
 """Four nodes with all features in use, under all faults that they are to survive:
-tests/live/clients/mayhem.py BINARY [--seconds N] [--seed N] [--faults KIND,...]
+tests/live/clients/mayhem.py BINARY [--seconds N] [--commit isr|quorum] [--seed N] [--faults KIND,...]
 
 Idempotent producers write plain, compacted and short-lived topics. A group copies one of them to three such topics in
 transactions, and aborts some. Other groups read along. Meanwhile replicas move, links are cut (as root), nodes are paused,
 stopped, killed, and kept away for longer than retention and tombstones last, and the logs of one node at a time are damaged.
+During a repair more is damaged, replicas change cores, and the leader or the damaged node dies.
 
 After each fault the cluster must become whole, and every client must get on. At the end every replica leads in turn and is read: it
 must have each acknowledged record once and in order, nothing aborted, no deleted key, and no open transaction. The seed
@@ -53,7 +54,8 @@ def tell(what):
 
 
 class Mayhem:
-    def __init__(self, fleet, seed):
+    def __init__(self, fleet, seed, commit=None):
+        self.rule = {"highwater.commit": commit} if commit else {}
         self.fleet, self.random, self.longest_wait_s = fleet, random.Random(seed), 0
         self.faults, self.may_commit, attempts = Faults(fleet, self.random), set(), itertools.count()
         self.writers = {topic: Writer(fleet, topic, *load) for topic, load in LOADS.items()}
@@ -68,9 +70,10 @@ class Mayhem:
         self.fleet.settle()
         for topic in INTERNAL:
             # Fewer partitions than the usual 50 make restarts cheap, and short segments are compacted.
-            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in range(3)], COMPACTED | {"segment.bytes": 50_000})
+            config = COMPACTED | {"segment.bytes": 50_000} | self.rule
+            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in range(3)], config)
         for topic, config in TOPICS.items():
-            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config)
+            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config | self.rule)
         for client in self.clients:
             client.thread.start()
         self.await_progress()
@@ -185,6 +188,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("--seconds", type=float, default=20, help="how long new faults begin")
+    parser.add_argument("--commit", choices=("isr", "quorum"), help="the commit rule of all topics; by default the cluster's")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--faults", type=lambda names: names.split(","), default=[], help="only these kinds")
     parser.add_argument("--without", type=lambda names: names.split(","), default=[], help="all kinds but these")
@@ -203,7 +207,7 @@ def main():
     home = pathlib.Path(tempfile.mkdtemp(prefix="mayhem-", dir=options.folder or os.path.dirname(options.binary)))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     fleet, status = Fleet(options.binary, home / "cluster", 4, SETTINGS, network), 0
-    mayhem = Mayhem(fleet, options.seed)
+    mayhem = Mayhem(fleet, options.seed, options.commit)
     try:
         mayhem.begin()
         mayhem.inflict(options.seconds, options.faults, options.without)

@@ -1,22 +1,30 @@
 """The faults of `mayhem.py`. Each begins in a whole cluster, and undoes what does not heal by itself."""
 
 import collections
+import concurrent.futures
 import contextlib
+import os
+import threading
 import time
 
 import spoil
-from mayhem_clients import RETENTION_S
+from mayhem_clients import RETENTION_S, TABLE, TOPICS
 
 
-def hand_off(fleet, chance, count):
-    """Moves replicas of the running nodes to other cores. Returns what the commands that failed have said."""
-    places = [
+def other_cores(fleet, chance):
+    """For each replica of the running nodes, its partition, its node, and a core that it is not on."""
+    return [
         (name, n, (core + chance.randrange(1, 2 + n % 2)) % (2 + n % 2))
         for name, each in fleet.partitions().items()
         for n, core in zip(each["replicas"], each["cores"])
         if core is not None
     ]
-    moves = (("partition", "move", name, "--node", n, "--core", core) for name, n, core in chance.sample(places, count))
+
+
+def hand_off(fleet, chance, count):
+    """Moves replicas of the running nodes to other cores. Returns what the commands that failed have said."""
+    places = chance.sample(other_cores(fleet, chance), count)
+    moves = (("partition", "move", name, "--node", n, "--core", core) for name, n, core in places)
     return [said for status, _, said in (fleet.run(*words) for words in moves) if status]
 
 
@@ -28,6 +36,7 @@ class Faults:
     def kinds(self):
         kinds = [self.kill, self.kill_all, self.stop, self.pause, self.absence, self.moves, self.moves_during_absence]
         kinds += [self.handoffs, self.damage_running, self.damage_killed, self.damage_stopped, self.damage_after_kill_of_all]
+        kinds += [self.repair_loses_leader, self.repair_is_killed, self.repair_is_damaged, self.repair_meets_anything]
         if self.fleet.network:
             kinds += [self.cut_off, self.cut_link]
         return {kind.__name__: kind for kind in kinds}
@@ -192,6 +201,78 @@ class Faults:
         self.kill_everyone()
         self.damage(n)
         self.start_in_any_order(list(self.fleet.nodes))
+
+    # Events during the repair of one node
+
+    def make_holes(self, n, each):
+        """Flips a bit in each of several segments of one partition."""
+        folder, self.is_damaged = self.fleet.folder(n, each["topic"], each["partition"]), True
+        self.fleet.pause(n)
+        segments = sorted(folder.glob("*.log"))
+        for path in self.random.sample(segments, min(len(segments), self.random.randint(2, 4))):
+            self.spoil(n, "segment", path, "flipped")
+            self.counts["files or folders damaged"] += 1
+        self.fleet.resume(n)
+
+    def hand_off_until(self, over, places):
+        """The commands may fail, because their nodes die."""
+        for name, n, core in places:
+            if not over.is_set() and n in self.fleet.running():
+                status, _, _ = self.fleet.run("partition", "move", name, "--node", n, "--core", core, at=n)
+                self.counts["handoffs beside a repair"] += not status
+
+    def during_repair(self, n, event):
+        """Damages a replica of node `n`, most often of a table. Calls `event` with the partition's state as soon as the
+        node has found that. Meanwhile replicas change cores, first those of that partition."""
+        mine = {name: each for name, each in self.fleet.partitions().items() if n in each["replicas"]}
+        if not mine:
+            return
+        weights = [8 if TOPICS.get(each["topic"]) is TABLE else 1 for each in mine.values()]
+        (name,) = self.random.choices(list(mine), weights)
+        places = other_cores(self.fleet, self.random)
+        places.sort(key=lambda place: (place[0] != name, self.random.random()))
+        over = threading.Event()
+        with (self.fleet.home / f"node-{n}.log").open("rb") as log, concurrent.futures.ThreadPoolExecutor() as pool:
+            log.seek(0, os.SEEK_END)
+            self.make_holes(n, mine[name])
+            check = pool.submit(self.fleet.run, "log", "verify", "--node", n, at=n)
+            moves = pool.submit(self.hand_off_until, over, places * (self.random.random() < 0.7))
+            try:
+                # Compaction or retention may have removed the segments before anything has read them.
+                while not check.done():
+                    if b"damaged or missing" in log.read():
+                        self.counts["faults during a repair"] += 1
+                        break
+                    time.sleep(0.002)
+                self.linger(self.random.choice([0, 0, 0.02, 0.2]))
+                event(mine[name])
+            finally:
+                over.set()
+            check.result()
+            moves.result()
+
+    def leader_or_other(self, n, each):
+        return each["leader"] if each["leader"] not in (n, None) else self.random.choice(sorted(set(each["replicas"]) - {n}))
+
+    def repair_loses_leader(self, n):
+        self.during_repair(n, lambda each: self.random.choice([self.kill, self.kill, self.stop])(self.leader_or_other(n, each)))
+
+    def repair_is_killed(self, n):
+        self.during_repair(n, lambda _: self.random.choice([self.kill, self.kill, self.kill_all])(n))
+
+    def repair_is_damaged(self, n):
+        def damage_again(each):
+            self.make_holes(n, each)
+            self.kill(self.random.choice(each["replicas"]))
+
+        self.during_repair(n, damage_again)
+
+    def repair_meets_anything(self, n):
+        def two_faults(each):
+            self.random.choice([self.damage_running, self.damage_killed, self.damage_after_kill_of_all])(n)
+            self.random.choice([self.kill, self.pause])(self.leader_or_other(n, each))
+
+        self.during_repair(n, two_faults)
 
 
 def is_moving(fleet):
