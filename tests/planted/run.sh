@@ -5,8 +5,14 @@
 # to a copy of the last commit and builds the simulator once. It runs 100 seeds of each world without a bug. Then it runs
 # each bug alone, with the bug's name in the environment variable PLANTED.
 #
-# The first line of a patch names the world that has to find the bug (`world: NAME.`). The default is the log. The log and
-# the Raft group get 1,000 seeds to find a bug, transactions and forgetting get 500, and every other world gets 2,000.
+# The first line of a patch begins with what is expected of the bug, in one or more of these sentences:
+#
+#   world: WORLD.              the world finds it. A patch without any such sentence is for the log.
+#   survived: WORLD.           the world finds nothing, because another safeguard holds
+#   world with PATCH: WORLD.   the world finds it when the bug of the other patch is on too
+#
+# The log, the Raft group, `aimed` and `survivors` get 1,000 seeds, transactions and forgetting get 500, and every other world
+# gets 2,000. `survivors` is `aimed` with --allow-loss.
 #
 # The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them.
 # The worlds `services`, `queues` and `tier` are the simulations of those crates.
@@ -32,7 +38,7 @@ forget
 git -C "$root" worktree add --quiet --detach "$source" HEAD
 export CARGO_TARGET_DIR="$built"
 
-# Runs the world $1 with the bug $2, or briefly without a bug if there is no $2. The simulator's output goes to `$said`.
+# Runs the world $1 with the bugs $2, or briefly without a bug if there is no $2. The simulator's output goes to `$said`.
 simulate() {
     if [ "$1" = rules ]; then
         said=$(cd "$source" && env ${2:+"PLANTED=$2"} cargo test --quiet -p highwater-shards --lib shard::tests:: 2>&1)
@@ -42,7 +48,7 @@ simulate() {
         said=$(cd "$source" && env ${2:+"PLANTED=$2"} cargo test --quiet -p "highwater-$1" --lib 2>&1)
         return
     fi
-    node=$1 first=0 count=2000
+    node=$1 first=0 count=2000 loss=
     case $1 in
         log | raft) count=1000 ;;
         groups) node=cluster first=4294967296 ;;
@@ -50,9 +56,11 @@ simulate() {
         damage) node=cluster first=17179869184 ;;
         forgetting) node=cluster first=34359738368 count=500 ;;
         quorum) node=cluster first=68719476736 ;;
+        aimed) node=cluster first=274877906944 count=1000 ;;
+        survivors) node=cluster first=274877906944 count=1000 loss=--allow-loss ;;
     esac
     [ $# -gt 1 ] || count=100
-    said=$(env ${2:+"PLANTED=$2"} "$built/release/highwater-sim" --node "$node" --seeds "$first..$((first + count))" 2>&1)
+    said=$(env ${2:+"PLANTED=$2"} "$built/release/highwater-sim" --node "$node" ${loss:+"$loss"} --seeds "$first..$((first + count))" 2>&1)
 }
 
 # Prints the simulator's judgement in `$said`, if there is one. A line that names the seed is preferred.
@@ -60,9 +68,13 @@ judgement() {
     printf '%s\n' "$said" | grep -m1 -E '^FAILED|a seed panicked' || printf '%s\n' "$said" | grep -m1 panicked || true
 }
 
-world_of() {
-    world=$(sed -n '1s/^world: \([a-z]*\)\..*/\1/p' "$root/tests/planted/$1.patch")
-    echo "${world:-log}"
+# Prints what the patch $1 expects, as words of the form `found:WORLD:BUGS` or `survived:WORLD:BUGS`.
+expectations() {
+    listed=$(head -n 1 "$root/tests/planted/$1.patch" | tr . '\n' | sed -n \
+        -e "s/^ *world: \([a-z]*\)\$/found:\1:$1/p" \
+        -e "s/^ *survived: \([a-z]*\)\$/survived:\1:$1/p" \
+        -e "s/^ *world with \([a-z0-9_]*\): \([a-z]*\)\$/found:\2:$1,\1/p")
+    echo "${listed:-found:log:$1}"
 }
 
 only=
@@ -73,21 +85,24 @@ fi
 if [ $# -eq 0 ]; then
     for patch in "$root"/tests/planted/*.patch; do
         name=$(basename "$patch" .patch)
-        if [ -z "$only" ] || [ "$(world_of "$name")" = "$only" ]; then
+        if [ -z "$only" ] || expectations "$name" | grep -q ":$only:"; then
             set -- "$@" "$name"
         fi
     done
 fi
 [ $# -gt 0 ] || { echo "no bug of the world $only is planted" >&2; exit 1; }
 
+expected=$(for name; do expectations "$name"; done | grep ":${only:-.*}:")
+
 failed=0
 applied=
-for name in $(printf '%s\n' "$@" | LC_ALL=C sort -u); do
+for name in $(echo "$expected" | cut -d: -f3 | tr , '\n' | LC_ALL=C sort -u); do
     # `git apply` passes over the sentence that each patch begins with.
     if git -C "$source" apply -C1 --recount "$root/tests/planted/$name.patch"; then
         applied="$applied $name"
     else
         echo "STALE  $name: it does not apply any more"
+        expected=$(echo "$expected" | grep -vE "[:,]$name(,|\$)" || true)
         failed=1
     fi
 done
@@ -98,7 +113,7 @@ if ! (cd "$source" && cargo build --quiet --release --workspace --bin highwater-
     exit 1
 fi
 
-for world in $(for name in $applied; do world_of "$name"; done | sort -u); do
+for world in $(echo "$expected" | cut -d: -f2 | sort -u); do
     if ! simulate "$world"; then
         what=$(judgement)
         echo "FAILED without any planted bug, in the world $world: ${what:-$(printf '%s\n' "$said" | tail -n 1)}"
@@ -106,13 +121,19 @@ for world in $(for name in $applied; do world_of "$name"; done | sort -u); do
     fi
 done
 
-for name in $applied; do
+for expectation in $expected; do
+    verdict=${expectation%%:*} name=${expectation##*:} world=$(echo "$expectation" | cut -d: -f2)
     began=$(date +%s)
     status=0
-    simulate "$(world_of "$name")" "$name" || status=$?
+    simulate "$world" "$name" || status=$?
     what=$(judgement | cut -c1-160)
-    if [ "$status" -eq 0 ]; then
+    if [ "$status" -eq 0 ] && [ "$verdict" = survived ]; then
+        echo "held   $name in the world $world, for $(($(date +%s) - began)) s"
+    elif [ "$status" -eq 0 ]; then
         echo "MISSED $name"
+        failed=1
+    elif [ -n "$what" ] && [ "$verdict" = survived ]; then
+        echo "FAILED $name is not survived in the world $world: $what"
         failed=1
     elif [ -n "$what" ]; then
         echo "found  $name in $(($(date +%s) - began)) s: $what"
