@@ -108,6 +108,12 @@ pub struct Config {
     pub forgets: bool,
     /// Whether topics commit by quorum, an operator changes that, and disks stand still.
     pub quorum: bool,
+    /// Share of the marks that faults aim at, in thousandths.
+    pub aimed_marks: u32,
+    /// Whether a node stays away while a partition moves from it and back.
+    pub absences: bool,
+    /// Whether acknowledged records may be lost. What replicas knew as committed must survive all the same (I15).
+    pub allows_loss: bool,
 }
 
 /// The two kinds of damage that a cluster promises to repair.
@@ -202,7 +208,15 @@ impl Config {
             damage: None,
             forgets: false,
             quorum: false,
+            aimed_marks: 0,
+            absences: false,
+            allows_loss: false,
         }
+    }
+
+    /// Whether faults aim at marks. Such a run also checks the replicas of the topics that transactions use.
+    pub fn aims(&self) -> bool {
+        self.aimed_marks > 0
     }
 
     /// Longest time for which a shard's core stalls.

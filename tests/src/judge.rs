@@ -11,6 +11,7 @@ use highwater_shards::time::Instant;
 
 use crate::checkers::high_watermark::Floor;
 use crate::checkers::revisions::Revisions;
+use crate::checkers::survivors::Remains;
 use crate::checkers::{Verdict, Violation, broken};
 use crate::client::Open;
 use crate::config::Config;
@@ -111,6 +112,11 @@ pub trait Judge: Debug {
     /// Checks the whole log of one replica.
     /// `log` lists the base offset and id of each batch read from the replica, up to offset `end`.
     fn audit(&mut self, partition: PartitionId, node: usize, log: &[(u64, Uid)], end: u64) -> Verdict;
+
+    /// Checks that nothing is gone from a partition that one of its replicas knew as committed.
+    fn audit_remains(&self, _: PartitionId, _: &Remains<'_>) -> Verdict {
+        Ok(())
+    }
 
     fn on_start(&mut self, node: usize, life: u32);
 

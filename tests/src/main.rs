@@ -1,15 +1,18 @@
-//! Runs the simulator on one seed, or on many seeds in parallel. Stops at the first failure.
+//! Runs the simulator on one seed, or on many seeds in parallel. By default it stops at the first failure.
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock to say how fast it was")]
 
 use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use highwater_shards::marks::{self, Branch};
 use highwater_sim::args::{self, Words, number};
 use highwater_sim::checkers::Violation;
+use highwater_sim::cluster::config::AIMED_FROM;
 use highwater_sim::run::{Job, Node};
 use highwater_sim::{controls, logs, rafts};
 
@@ -27,6 +30,9 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
                  metadata log; raft: the Raft group of the metadata, on openraft and redb; cluster: nodes that
                  replicate, with all their shards and control planes
                  (default: sim for two seeds, kafka for the next two, and so on)
+  --allow-loss   go on when acknowledged records are lost, and check only that what a replica knew as
+                 committed is kept or set aside (for seeds of a cluster that aim at marks)
+  --keep-going   run the other seeds after one has failed
   --jobs N       so many at a time (default: all cores)
   --trace        print every event (one seed only)
 ";
@@ -39,6 +45,8 @@ struct Args {
     at_least: Duration,
     swarm: Option<bool>,
     node: Option<String>,
+    allows_loss: bool,
+    keeps_going: bool,
     jobs: usize,
     trace: bool,
 }
@@ -61,6 +69,7 @@ struct Ran {
     time: Duration,
     violation: Option<Violation>,
     counts: Vec<(&'static str, u64)>,
+    marks: BTreeSet<Branch>,
 }
 
 impl Task {
@@ -80,24 +89,29 @@ impl Task {
     }
 
     fn run(self, print: bool) -> Ran {
-        match self {
+        let mut marks = BTreeSet::new();
+        let (hash, time, violation, counts) = match self {
             Self::Nodes(job) => {
                 let o = job.run(print);
-                Ran { hash: o.hash, time: o.time, violation: o.violation, counts: o.counts.named().collect() }
+                marks = o.marks;
+                (o.hash, o.time, o.violation, o.counts.named().collect())
             }
             Self::Log(seed) => {
                 let o = logs::run(seed, None, print);
-                Ran { hash: o.hash, time: o.time, violation: o.violation, counts: o.counts.named().collect() }
+                (o.hash, o.time, o.violation, o.counts.named().collect())
             }
             Self::Control(seed) => {
                 let o = controls::run(seed, print);
-                Ran { hash: o.hash, time: o.time, violation: o.violation, counts: o.counts.named().to_vec() }
+                (o.hash, o.time, o.violation, o.counts.named().to_vec())
             }
             Self::Raft(seed) => {
                 let o = rafts::run(seed, None, print);
-                Ran { hash: o.hash, time: o.time, violation: o.violation, counts: o.counts.named() }
+                (o.hash, o.time, o.violation, o.counts.named())
             }
-        }
+        };
+        // Only the world of nodes takes the marks after each step.
+        marks.extend(marks::take());
+        Ran { hash, time, violation, counts, marks }
     }
 }
 
@@ -122,6 +136,8 @@ fn parse() -> Result<Args, String> {
         at_least: Duration::ZERO,
         swarm: None,
         node: None,
+        allows_loss: false,
+        keeps_going: false,
         jobs: cores,
         trace: false,
     };
@@ -155,6 +171,8 @@ fn parse() -> Result<Args, String> {
                 }
                 args.node = Some(name);
             }
+            "--allow-loss" => args.allows_loss = true,
+            "--keep-going" => args.keeps_going = true,
             "--trace" => args.trace = true,
             _ => return words.unknown(),
         }
@@ -164,6 +182,9 @@ fn parse() -> Result<Args, String> {
     }
     if args.trace && !args.is_one() {
         return Err("--trace is for one seed".to_owned());
+    }
+    if args.allows_loss && (args.node.as_deref() != Some("cluster") || args.first < AIMED_FROM) {
+        return Err(format!("--allow-loss is for --node cluster with seeds from {AIMED_FROM}"));
     }
     Ok(args)
 }
@@ -180,7 +201,10 @@ impl Args {
     }
 
     fn task(&self, seed: u64) -> Task {
-        Task::new(self.node.as_deref(), seed, self.swarm).expect("checked when it was read")
+        match Task::new(self.node.as_deref(), seed, self.swarm).expect("checked when it was read") {
+            Task::Nodes(job) => Task::Nodes(Job { allows_loss: self.allows_loss, ..job }),
+            task => task,
+        }
     }
 }
 
@@ -215,7 +239,8 @@ fn main() -> ExitCode {
     let failed = AtomicBool::new(false);
     let run = || {
         let (mut counts, mut done) = (Vec::new(), 0_u64);
-        while !failed.load(Ordering::Relaxed) {
+        let mut marks = Vec::new();
+        while args.keeps_going || !failed.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if !args.wants(seed, began) {
                 break;
@@ -224,6 +249,7 @@ fn main() -> ExitCode {
             RUNNING.set(Some(task));
             let ran = task.run(args.trace);
             add(&mut counts, &ran.counts);
+            marks.extend(ran.marks);
             done += 1;
             if args.is_one() {
                 println!("seed {seed}: hash {:016x}, {:?} of virtual time", ran.hash, ran.time);
@@ -233,15 +259,17 @@ fn main() -> ExitCode {
                 println!("FAILED seed {seed}: {v}\n  run it again: {task}");
             }
         }
-        (counts, done)
+        (counts, done, marks)
     };
+    let mut reached = BTreeMap::<Branch, u64>::new();
     let (counts, done) = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..args.jobs).map(|_| scope.spawn(run)).collect();
         let mut all = (Vec::new(), 0);
         for worker in workers {
-            let (counts, done) = worker.join().expect("a panic ends the process");
+            let (counts, done, marks) = worker.join().expect("a panic ends the process");
             add(&mut all.0, &counts);
             all.1 += done;
+            marks.into_iter().for_each(|mark| *reached.entry(mark).or_default() += 1);
         }
         all
     });
@@ -249,7 +277,17 @@ fn main() -> ExitCode {
     for (name, count) in counts {
         println!("  {count:>12} {}", name.replace('_', " "));
     }
+    print_marks(&reached);
     if failed.into_inner() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+/// Prints how many seeds have reached each mark, and then the marks that none has reached.
+fn print_marks(reached: &BTreeMap<Branch, u64>) {
+    for (mark, seeds) in reached {
+        println!("  {seeds:>12} seeds reached {mark:?}");
+    }
+    let missed: Vec<_> = Branch::ALL.iter().filter(|mark| !reached.contains_key(mark)).collect();
+    println!("{} of {} marks were never reached: {missed:?}", missed.len(), Branch::ALL.len());
 }
 
 /// Adds the counters of `more` to those of `all`. Both have the

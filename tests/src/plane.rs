@@ -6,6 +6,7 @@ use highwater_shards::front::Front;
 use highwater_shards::handoff::Homes;
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
 use highwater_shards::mail::{Assignment, FromControl, ToControl};
+use highwater_shards::marks::Branch;
 use highwater_shards::time::Instant;
 
 use crate::checkers::Verdict;
@@ -35,6 +36,8 @@ pub struct Cx<'a, W: Wire, P: Plane<W>> {
     /// Messages to shards, each with the index of the node and the id of the shard.
     pub out: &'a mut Vec<(usize, ShardId, ToShard<W>)>,
     pub later: &'a mut Vec<(Instant, P::Event)>,
+    /// The marks that control planes have reached, each with the index of the node.
+    pub marks: &'a mut Vec<(usize, Branch)>,
 }
 
 /// The control planes of all nodes.
@@ -121,6 +124,9 @@ pub trait Plane<W: Wire>: Sized + 'static {
 
     /// Transfers the leadership of each listed partition to the node listed with it, if that node is in sync.
     fn hand_over(&mut self, _: &[(PartitionId, NodeId)], _: &mut Cx<'_, W, Self>) {}
+
+    /// Begins to move a partition to `replicas`.
+    fn reassign(&mut self, _: PartitionId, _replicas: Vec<NodeId>, _: &mut Cx<'_, W, Self>) {}
 
     fn count(&self, _: &mut Counts) {}
 }

@@ -14,6 +14,8 @@ pub struct Job {
     pub seed: u64,
     pub swarm: bool,
     pub node: Node,
+    /// See [`Config::allows_loss`].
+    pub allows_loss: bool,
 }
 
 /// The kind of node that is under test.
@@ -47,12 +49,14 @@ impl Job {
     /// - Clients use the Kafka protocol if `seed % 4` is 2 or 3, and the simulator's own protocol otherwise.
     pub fn of_seed(seed: u64) -> Self {
         let node = if (seed / 2).is_multiple_of(2) { Node::Sim } else { Node::Kafka };
-        Self { seed, swarm: seed % 2 == 1, node }
+        Self { seed, swarm: seed % 2 == 1, node, allows_loss: false }
     }
 
     pub fn config(self) -> Config {
         match self.node {
-            Node::Cluster => cluster::config::of_seed(self.seed, self.swarm),
+            Node::Cluster => {
+                Config { allows_loss: self.allows_loss, ..cluster::config::of_seed(self.seed, self.swarm) }
+            }
             _ => Config::of_seed(self.seed, self.swarm),
         }
     }
@@ -78,9 +82,10 @@ impl fmt::Display for Job {
         let swarm = if self.swarm { "on" } else { "off" };
         let node = self.node.name();
         let seed = self.seed;
+        let loss = if self.allows_loss { " --allow-loss" } else { "" };
         write!(
             f,
-            "cargo run --release --bin highwater-sim -- --seed {seed} --swarm {swarm} --node {node} --trace"
+            "cargo run --release --bin highwater-sim -- --seed {seed} --swarm {swarm} --node {node}{loss} --trace"
         )
     }
 }

@@ -7,9 +7,10 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use highwater_shards::front::Front;
 use highwater_shards::handoff::{Handoff, Mail, Report};
-use highwater_shards::ids::{PartitionId, ShardId};
+use highwater_shards::ids::{NodeId, PartitionId, ShardId};
 use highwater_shards::log::disk::{DiskEvent, DiskOp, FileName, SegmentName};
 use highwater_shards::mail::{Answer, FromControl, Op, ShardMail, ToControl};
+use highwater_shards::marks::Branch;
 use highwater_shards::shard::{ClientInput, Input, Output, PeerInput};
 use highwater_shards::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
@@ -110,6 +111,13 @@ impl Trace {
         self.mix(xxh3_64(what.as_bytes()));
         if self.print {
             println!("{:>13.6} ms  ** {what}", millis(now));
+        }
+    }
+
+    /// Prints that a node has reached a mark. The hash stays as it is, so a new mark changes no run's fingerprint.
+    pub fn mark(&self, now: Instant, node: NodeId, mark: Branch) {
+        if self.print {
+            println!("{:>13.6} ms  ** node {node} reaches the mark {mark:?}", millis(now));
         }
     }
 

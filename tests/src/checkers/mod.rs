@@ -17,6 +17,7 @@ pub mod liveness;
 pub mod maximal_isr;
 pub mod order;
 pub mod revisions;
+pub mod survivors;
 pub mod tables;
 pub mod transactions;
 pub mod truncation;

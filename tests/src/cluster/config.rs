@@ -23,6 +23,8 @@ pub const FORGETTING_FROM: u64 = 1 << 35;
 pub const QUORUM_FROM: u64 = 1 << 36;
 /// Seeds from this value up have 12 nodes of 64 shards.
 pub const WIDE_FROM: u64 = 1 << 37;
+/// Seeds from this value up aim faults at marks. They combine damage, compaction, transactions and commit by quorum.
+pub const AIMED_FROM: u64 = 1 << 38;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -31,11 +33,13 @@ pub const WIDE_FROM: u64 = 1 << 37;
 pub fn of_seed(seed: u64, swarm: bool) -> Config {
     let all = Features::OF_CLUSTER;
     let features = if swarm { all.swarm(&mut Rng::new(seed, "cluster features", 0)) } else { all };
-    let (mut config, mut r) = (with(seed % WIDE_FROM, features), Rng::new(seed, "handoffs", 0));
+    let is_wide = (WIDE_FROM..AIMED_FROM).contains(&seed);
+    let drawn = if is_wide { seed - WIDE_FROM } else { seed };
+    let (mut config, mut r) = (with(drawn, features), Rng::new(seed, "handoffs", 0));
     let node = r.index(config.nodes);
     config.shards[node] = config.shards[node].max(2);
     config.handoff_every = Some(Duration::ZERO..Duration::from_millis(*r.pick(&[10, 100, 500])));
-    if seed >= WIDE_FROM {
+    if is_wide {
         (config.nodes, config.shards) = (12, vec![64; 12]);
         config.topics =
             vec![Topic { partitions: 1536, replicas: 3, isr_min: 2, durability: Durability::Fsync }];
@@ -52,13 +56,18 @@ pub fn with(seed: u64, features: Features) -> Config {
     let r = &mut r;
     let small = |r: &mut Rng, range: Range<u64>| u32::try_from(r.range(range)).expect("small");
     let (us, ms) = (Duration::from_micros, Duration::from_millis);
-    let quorum = seed >= QUORUM_FROM;
+    let aims = seed >= AIMED_FROM;
+    let quorum = if aims { r.chance(400) } else { seed >= QUORUM_FROM };
     let workloads =
         [0, 0, 0, 0, 0, 0, GROUPS_FROM, TRANSACTIONS_FROM, DAMAGE_FROM, DAMAGE_FROM, FORGETTING_FROM];
-    let workload = if quorum { *r.pick(&workloads) } else { seed };
+    let workload = match (aims, quorum) {
+        (true, _) => *r.pick(&[DAMAGE_FROM, FORGETTING_FROM, FORGETTING_FROM, FORGETTING_FROM]),
+        (false, true) => *r.pick(&workloads),
+        (false, false) => seed,
+    };
     let forgets = workload >= FORGETTING_FROM;
-    let damages = workload >= DAMAGE_FROM && (!forgets || r.chance(400));
-    let nodes = (*r.pick(&[2, 3, 3, 3, 3, 4, 5])).max(if damages { 3 } else { 2 });
+    let damages = workload >= DAMAGE_FROM && (!forgets || r.chance(if aims { 650 } else { 400 }));
+    let nodes = (*r.pick(&[2, 3, 3, 3, 3, 4, 5])).max(if damages || aims { 3 } else { 2 });
     let shards = (0..nodes).map(|_| *r.pick(&[1, 1, 2, 3])).collect();
     // A topic with `Durability::Replicated` may lose records if as many nodes as its minimum ISR lose
     // unflushed records at the same time. So it needs a minimum of 2, and its run has fewer crashes at a time.
@@ -148,11 +157,25 @@ pub fn with(seed: u64, features: Features) -> Config {
         damage: None,
         forgets,
         quorum,
+        aimed_marks: 0,
+        absences: false,
+        allows_loss: false,
     };
     let config = if quorum { with_quorum(config, r) } else { config };
     let config = if (groups || transactions) && !r.chance(100) { with_few_records(config) } else { config };
     let config = if damages { with_damage(config, r) } else { config };
-    if forgets { with_deletions(config) } else { config }
+    let config = if forgets { with_deletions(config) } else { config };
+    if aims { with_aims(config, r) } else { config }
+}
+
+fn with_aims(mut config: Config, r: &mut Rng) -> Config {
+    // Logs are compacted and repaired only in a cluster that is left alone for a while.
+    if r.chance(750) {
+        config.fault_every = Duration::from_millis(200)..Duration::from_secs(3);
+        (config.storm, config.relieve_every) = (false, None);
+    }
+    let absences = config.forgets && r.chance(if config.damage.is_some() { 150 } else { 800 });
+    Config { aimed_marks: *r.pick(&[60, 150, 400]), absences, ..config }
 }
 
 fn with_quorum(mut config: Config, r: &mut Rng) -> Config {
@@ -226,6 +249,8 @@ impl Config {
             compact: true,
             tombstone_ms: *r.pick(&[1, 300]),
             dirty_permille: 0,
+            // A new replica then has a log that others have compacted, and it has not.
+            compaction_lag_ms: if self.absences { *r.pick(&[0, 400]) } else { short.compaction_lag_ms },
             ..short
         }
     }

@@ -16,6 +16,7 @@ use crate::checkers::deletions::Deletions;
 use crate::checkers::leaders::Leaders;
 use crate::checkers::maximal_isr::MaximalIsr;
 use crate::checkers::revisions::Revisions;
+use crate::checkers::survivors::{Remains, Survivors};
 use crate::checkers::truncation::{Seen, Truncations};
 use crate::checkers::watermarks::Watermarks;
 use crate::checkers::{Verdict, Violation, check_read, order};
@@ -37,6 +38,9 @@ pub struct ClusterCheckers {
     pub(super) deletions: Deletions,
     /// The node whose disks may lose anything. It must have all committed records only when it leads.
     pub(super) victim: Option<NodeId>,
+    /// Whether replicas may lack acknowledged records.
+    pub(super) allows_loss: bool,
+    survivors: Survivors,
     watermarks: Watermarks,
     maximal_isr: MaximalIsr,
     agreement: Agreement,
@@ -188,6 +192,10 @@ impl Judge for ClusterCheckers {
         order::audit(&self.shadow, partition, log)
     }
 
+    fn audit_remains(&self, partition: PartitionId, remains: &Remains<'_>) -> Verdict {
+        self.survivors.audit(partition, remains)
+    }
+
     fn on_start(&mut self, node: usize, _: u32) {
         if self.applied.len() <= node {
             self.applied.resize_with(node + 1, Revisions::default);
@@ -225,6 +233,12 @@ impl Judge for ClusterCheckers {
             return Ok(());
         }
         let Some(truth) = self.truth.get(&partition) else { return Ok(()) };
+        if self.victim != Some(node) && truth.replicas.contains(&node) {
+            self.survivors.on_look(partition, node, look, epoch_of);
+        }
+        if self.allows_loss {
+            return look.leads.map_or(Ok(()), |epoch| self.leaders.on_leader(partition, epoch, node, life));
+        }
         let ReplicaLook { leads, log_start, high_watermark, log_end, flushed_end } = *look;
         let committed = self.watermarks.committed(partition);
         // The end of an empty log is its start, which may not be on disk yet.
@@ -238,7 +252,9 @@ impl Judge for ClusterCheckers {
         if self.victim != Some(node) {
             self.truncations.on_seen(truth, must_have, &seen)?;
         }
-        self.deletions.check(partition, node, log_start, leads_now && self.victim.is_none())?;
+        if truth.config.log.retention_bytes.is_none() {
+            self.deletions.check(partition, node, log_start, leads_now && self.victim.is_none())?;
+        }
         self.maximal_isr.on_ends(truth, node, log_end, flushed_end);
         if let Some(epoch) = leads {
             self.leaders.on_leader(partition, epoch, node, life)?;
@@ -272,6 +288,7 @@ impl Judge for ClusterCheckers {
             for &gone in known.iter().flat_map(|k| &k.replicas).filter(|n| !now.replicas.contains(n)) {
                 self.truncations.on_left(*id, gone);
                 self.maximal_isr.on_left(*id, gone);
+                self.survivors.on_left(*id, gone);
             }
             self.maximal_isr.check(now, self.quorums.get(id), self.watermarks.committed(*id), self.victim)?;
             let before = known.map_or(now.isr.len(), |k| k.isr.len());

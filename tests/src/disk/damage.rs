@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use highwater_shards::ids::PartitionId;
 use highwater_shards::log::disk::{FileName, SECTOR};
 
 use super::SimDisk;
@@ -87,6 +88,23 @@ impl SimDisk {
         content[start + within] ^= 1 << self.rng.index(8);
         self.overwrite(file, content);
         Some(format!("{file}: byte {within} of the batch with offset {} is flipped", batch.base_offset))
+    }
+
+    /// Flips a bit in each of up to `count` segments of one partition, and says where.
+    pub fn damage_segments(&mut self, partition: PartitionId, count: usize) -> Vec<String> {
+        let mut files = self.folders.files_of(partition);
+        files.retain(|&file| matches!(file, FileName::Segment(_)) && !self.content(file).is_empty());
+        let count = count.min(files.len());
+        let flip = |_| {
+            let file = files.swap_remove(self.rng.index(files.len()));
+            let mut content = self.content(file).to_vec();
+            let at = self.rng.index(content.len());
+            content[at] ^= 1 << self.rng.index(8);
+            self.is_rotten = true;
+            self.overwrite(file, content);
+            format!("{file}: Flip at {at}")
+        };
+        (0..count).map(flip).collect()
     }
 
     /// Empties the disk, and may put its backup there.

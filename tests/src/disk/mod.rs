@@ -18,6 +18,7 @@ use highwater_shards::log::disk::{
 
 use crate::rng::Rng;
 
+mod aside;
 mod damage;
 mod folders;
 mod links;

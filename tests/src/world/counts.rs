@@ -1,6 +1,9 @@
 //! The result of a run, with counters of what happened in it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
+
+use highwater_shards::marks::Branch;
 
 use crate::checkers::Violation;
 use crate::counts::counts;
@@ -10,6 +13,8 @@ use crate::counts::counts;
 pub struct Outcome {
     pub hash: u64,
     pub counts: Counts,
+    /// The marks that the run has reached.
+    pub marks: BTreeSet<Branch>,
     pub time: Duration,
     pub violation: Option<Violation>,
 }
@@ -54,6 +59,9 @@ counts! {
     transactions_committed,
     aborted_batches_skipped,
     damages,
+    aimed_faults,
+    /// Nodes that stayed away while a partition moved.
+    absences,
     /// Segments that were written anew.
     repairs,
     /// Requests of elected replicas to pass the lead to a better log.

@@ -1,11 +1,17 @@
 //! Damages disks, within what a cluster promises to survive.
 
-use highwater_shards::repair::RepairStats;
+use std::time::Duration;
 
-use super::{Builder, Phase, World};
+use highwater_shards::mail::FromControl;
+use highwater_shards::repair::{Directive, RepairStats};
+use highwater_shards::shard::Input;
+
+use super::{Builder, Event, Fault, Phase, World};
 use crate::checkers::{Verdict, broken};
 use crate::config::Damage;
 use crate::net::node_id;
+use crate::plane::Plane;
+use crate::turn::Item;
 
 impl<B: Builder> World<B> {
     /// Damages a file on one of the node's disks, if the run's budget allows that.
@@ -27,6 +33,51 @@ impl<B: Builder> World<B> {
             self.counts.damages += 1;
             self.trace.note(self.now, &format!("damage on node {}, shard {shard}: {done}", node_id(node)));
         }
+    }
+
+    /// Damages several segments of one partition, most often of a compacted one. An operator may then have them checked.
+    pub(super) fn make_holes(&mut self, node: usize) {
+        let count = 2 + self.dice.provoke.index(3);
+        if self.config.damage == Some(Damage::OneNode(node)) {
+            let wants_compacted = self.config.forgets && self.dice.provoke.chance(800);
+            let all = self.plane.truth().into_iter().flat_map(|truth| truth.values());
+            let own = all.filter(|now| now.replicas.contains(&node_id(node)));
+            let own: Vec<_> = own.filter(|now| now.config.log.compact == wants_compacted).collect();
+            let Some(now) = own.get(self.dice.provoke.index(own.len())) else { return };
+            for done in self.nodes[node].with_folders(0).disk.damage_segments(now.partition, count) {
+                self.counts.damages += 1;
+                self.trace.note(self.now, &format!("damage on node {}: {done}", node_id(node)));
+            }
+        } else {
+            (0..count).for_each(|_| self.damage(node));
+        }
+        if self.dice.provoke.flip() {
+            for shard in self.ready(node).collect::<Vec<_>>() {
+                self.deliver(
+                    node,
+                    shard,
+                    Item::Input(Input::Control(FromControl::Repair(Directive::Verify))),
+                );
+            }
+        }
+    }
+
+    /// Makes the first events, whose answers have the marks that other faults aim at. This repeats itself.
+    pub(super) fn provoke(&mut self) -> Verdict {
+        if self.phase != Phase::Faults {
+            return Ok(());
+        }
+        let next = self.dice.provoke.between(Duration::from_millis(300), Duration::from_secs(2));
+        self.after(next, Event::Provoke);
+        if self.config.absences {
+            self.begin_absence();
+        }
+        let node = match self.config.damage {
+            Some(Damage::OneNode(victim)) => victim,
+            Some(Damage::OneCopy) => self.dice.provoke.index(self.config.nodes),
+            None => return Ok(()),
+        };
+        self.inflict(Fault::Holes(node))
     }
 
     /// Damages the disks of a node that has just gone down, some of the time.

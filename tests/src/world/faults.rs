@@ -46,6 +46,8 @@ pub enum Fault {
     FailWrite(usize, ShardId),
     FailRead(usize, ShardId),
     Damage(usize),
+    /// Damages several segments of the node at once.
+    Holes(usize),
     /// A control-plane disruption, such as a controller failover or a replica move.
     Metadata(Upset),
 }
@@ -335,6 +337,7 @@ impl<B: Builder> World<B> {
                 }
             }
             Fault::Damage(node) => (0..=self.dice.fault.below(3)).for_each(|_| self.damage(node)),
+            Fault::Holes(node) => self.make_holes(node),
             Fault::Metadata(upset) => {
                 match upset {
                     Upset::Operate => self.counts.moves += 1,
@@ -414,12 +417,8 @@ impl<B: Builder> World<B> {
         })
     }
 
-    fn log_end(&self, node: usize, partition: PartitionId) -> Option<Offset> {
-        let machines = self.nodes[node].hosts.iter().filter_map(|host| host.machine.as_ref());
-        machines
-            .filter_map(|machine| B::to_look_into(machine)?.look(partition))
-            .map(|look| look.log_end)
-            .next()
+    pub(super) fn log_end(&self, node: usize, partition: PartitionId) -> Option<Offset> {
+        self.replica(node, partition).map(|(_, look)| look.log_end)
     }
 
     /// Returns the paths that a fault cuts, as pairs of sender and receiver.

@@ -8,12 +8,15 @@
 //!
 //! The shards' state machines ([`Machine`]) are driven as in production, except that the seed decides every choice.
 
+mod absence;
+mod aims;
 mod conns;
 mod counts;
 mod damage;
 mod faults;
 mod links;
 mod nodes;
+mod remains;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,6 +47,8 @@ use crate::trace::Trace;
 use crate::turn::Item;
 use crate::wire::Wire;
 
+use absence::Absence;
+use aims::{Aimed, Aims};
 pub use counts::{Counts, Outcome};
 use faults::Kind;
 pub use faults::{Fault, Upset};
@@ -130,6 +135,11 @@ enum Event<B: Builder> {
     Turn(usize, u64),
     Fault,
     Inflict(Fault),
+    Aimed(Aimed),
+    /// Damages segments, or begins an absence.
+    Provoke,
+    /// The operator looks whether the absence can take its next step.
+    Absence,
     Undo(Fault),
     Restart(usize),
     Stop(usize, u32),
@@ -167,6 +177,7 @@ struct Dice {
     crash: Rng,
     machine: Rng,
     fault: Rng,
+    provoke: Rng,
 }
 
 pub struct World<B: Builder> {
@@ -187,9 +198,15 @@ pub struct World<B: Builder> {
     counts: Counts,
     /// When the latest fault of each kind ends.
     going_on: BTreeMap<Kind, Instant>,
+    aims: Aims,
+    absence: Option<Absence>,
     phase: Phase,
+    faults_from: Instant,
     healed_at: Instant,
+    /// The partitions that clients produce to.
     partitions: Vec<PartitionId>,
+    /// The partitions whose replicas are checked after each step.
+    watched: Vec<PartitionId>,
     /// The clients' cached copy of the partition assignments, which may be stale.
     view: Truth,
     /// When the clients next refresh their cached partition assignments.
@@ -222,6 +239,7 @@ impl<B: Builder> World<B> {
                 crash: dice("crash"),
                 machine: dice("machine"),
                 fault: dice("fault"),
+                provoke: dice("provoke"),
             },
             places: Vec::new(),
             links: Vec::new(),
@@ -229,9 +247,13 @@ impl<B: Builder> World<B> {
             judge,
             counts: Counts { seeds: 1, ..Counts::default() },
             going_on: BTreeMap::new(),
+            aims: Aims::new(&config),
+            absence: None,
             phase: Phase::Faults,
+            faults_from: Instant::ZERO + config.peace,
             healed_at: Instant::ZERO,
             partitions: Vec::new(),
+            watched: Vec::new(),
             view: Truth::new(),
             view_until: Instant::ZERO,
             acts: Vec::new(),
@@ -262,6 +284,9 @@ impl<B: Builder> World<B> {
         for (at, fault) in self.config.script.clone() {
             self.after(at, Event::Inflict(fault));
         }
+        if self.config.aims() {
+            self.after(first + Duration::from_millis(500), Event::Provoke);
+        }
         if self.config.relieve_every.is_some() {
             self.after(first, Event::RelieveAny);
         }
@@ -277,7 +302,7 @@ impl<B: Builder> World<B> {
     pub fn run(mut self) -> Outcome {
         let verdict = self.run_to_the_end();
         (0..self.config.nodes).for_each(|node| self.count_repairs(node));
-        let violation = verdict.and_then(|()| self.check_repairs()).err();
+        let violation = verdict.and_then(|()| self.check_repairs()).and_then(|()| self.audit_remains()).err();
         self.counts.events = self.trace.events();
         self.counts.batches = self.judge.shadow().len() as u64;
         self.counts.seeds_with_groups = u64::from(self.config.groups);
@@ -295,7 +320,7 @@ impl<B: Builder> World<B> {
             }
         }
         let time = self.now.since(Instant::ZERO);
-        Outcome { hash: self.trace.hash(), counts: self.counts, time, violation }
+        Outcome { hash: self.trace.hash(), counts: self.counts, marks: self.aims.reached, time, violation }
     }
 
     fn run_to_the_end(&mut self) -> Verdict {
@@ -316,7 +341,10 @@ impl<B: Builder> World<B> {
     fn step(&mut self) -> Verdict {
         let (at, event) = self.queue.pop().expect("clients always have an appointment");
         self.now = at;
-        self.dispatch(event)?;
+        match self.dispatch(event) {
+            Err(violation) if self.tolerates(&violation) => self.trace.note(self.now, &violation.to_string()),
+            verdict => verdict?,
+        }
         for node in 0..self.nodes.len() {
             if let Some(crash) = self.doom_of(node).filter(|_| self.net.node(node).up) {
                 self.crash(node, crash);
@@ -354,6 +382,9 @@ impl<B: Builder> World<B> {
             Event::Turn(client, appointment) => return self.turn(client, appointment),
             Event::Fault => return self.on_fault(),
             Event::Inflict(fault) => return self.inflict(fault),
+            Event::Aimed(fault) => self.inflict_aimed(fault),
+            Event::Provoke => return self.provoke(),
+            Event::Absence => return self.step_absence(),
             Event::Undo(fault) => self.undo(fault),
             Event::Restart(node) => return self.restart(node),
             Event::Stop(node, life) => {
@@ -384,6 +415,7 @@ impl<B: Builder> World<B> {
         &mut self,
         call: impl FnOnce(&mut B::Plane, &mut Cx<'_, B::Wire, B::Plane>) -> Verdict,
     ) -> Verdict {
+        let mut marks = Vec::new();
         let mut cx = Cx {
             now: self.now,
             config: &self.config,
@@ -393,8 +425,12 @@ impl<B: Builder> World<B> {
             rng: &mut self.dice.plane,
             out: &mut self.tells,
             later: &mut self.later,
+            marks: &mut marks,
         };
         call(&mut self.plane, &mut cx)?;
+        for (node, mark) in marks {
+            self.on_mark(node, None, mark);
+        }
         for (at, event) in self.later.drain(..) {
             self.queue.push(at.max(self.now), Event::Plane(event));
         }
@@ -412,6 +448,10 @@ impl<B: Builder> World<B> {
             }
             self.partitions.clear();
             self.partitions.extend(self.plane.partitions(&self.config));
+            self.watched = match self.plane.truth().filter(|_| self.config.aims()) {
+                Some(truth) => truth.keys().copied().collect(),
+                None => self.partitions.clone(),
+            };
         }
         for node in 0..self.config.nodes {
             if self.net.node(node).up && self.plane.has_stopped(node) {
@@ -487,18 +527,32 @@ impl<B: Builder> World<B> {
 
     fn end_of_phase(&mut self) {
         match self.phase {
-            Phase::Healing if self.clients.iter().all(Client::is_done) && self.unrest().is_none() => {
+            // Clients cannot finish on a log that has lost their records.
+            Phase::Healing if self.config.allows_loss => {
+                if self.plane.is_whole() && self.is_at_rest() {
+                    self.phase = Phase::Done;
+                }
+            }
+            Phase::Healing
+                if self.clients.iter().all(Client::is_done)
+                    && self.absence.is_none()
+                    && self.unrest().is_none() =>
+            {
                 self.trace.note(self.now, "the audit begins");
                 self.phase = Phase::Audit;
                 let id = self.clients.len();
                 let rng = Rng::new(self.config.seed, "auditor", 0);
                 self.add_client(Client::new(id, Role::Auditor(Auditor::default()), rng));
             }
-            Phase::Audit if self.clients.iter().all(Client::is_done) && self.unrepaired().is_none() => {
+            Phase::Audit if self.clients.iter().all(Client::is_done) && self.is_at_rest() => {
                 self.phase = Phase::Done;
             }
             Phase::Faults | Phase::Healing | Phase::Audit | Phase::Done => {}
         }
+    }
+
+    fn is_at_rest(&self) -> bool {
+        self.unrepaired().is_none() && self.absence.is_none() && self.uneven().is_none()
     }
 
     /// Describes why the nodes have not fully recovered yet. Returns `None` if they have.
@@ -512,7 +566,7 @@ impl<B: Builder> World<B> {
 
     /// Returns error message text that says why the run has not finished.
     fn what_is_open(&self) -> String {
-        if let Some(unrest) = self.unrest() {
+        if let Some(unrest) = self.uneven().or_else(|| self.unrest()) {
             return unrest;
         }
         match self.clients.iter().find(|c| !c.is_done()).map(|c| (c.id, &c.role)) {

@@ -49,6 +49,8 @@ pub(super) struct Node<B: Builder> {
     /// The node's scheduled crash, as (event count, kind of crash).
     /// The node crashes when the run reaches that count. Every input or output of any shard is one event.
     pub doom: Option<(u64, Crash)>,
+    /// Whether the node starts again right after its next end.
+    pub returns_at_once: bool,
     /// Whether a fatal error of this node is acceptable, because a disk error was injected.
     pub fatal_expected: bool,
     /// When the node's latest slow-disk fault ends.
@@ -81,6 +83,7 @@ impl<B: Builder> Node<B> {
             hosts: (0..config.shards[node]).map(host).collect(),
             holder: None,
             doom: config.crash_at.filter(|_| node == 0),
+            returns_at_once: false,
             fatal_expected: false,
             slow_until: Instant::ZERO,
             disk_resumes: Instant::ZERO,
@@ -211,6 +214,7 @@ impl<B: Builder> World<B> {
         turn::take(machine, &mut host.disk, &mut host.inbox, clock, &mut self.dice.wake, |input| {
             trace.input(now, shard, input);
         });
+        self.take_marks(node, shard);
         self.look(node, shard)?;
         self.drain(node, shard)?;
         if self.net.node(node).up && self.doom_of(node).is_none() {
@@ -225,7 +229,7 @@ impl<B: Builder> World<B> {
         let life = self.net.node(node).life;
         let machine = self.nodes[node].hosts[usize::from(shard.0)].machine.as_ref();
         let Some(machine) = machine.and_then(B::to_look_into) else { return Ok(()) };
-        for &partition in &self.partitions {
+        for &partition in &self.watched {
             if let Some(look) = machine.look(partition) {
                 self.judge.on_look(node, life, partition, &look, &|at| machine.epoch_of(partition, at))?;
             }
@@ -237,8 +241,11 @@ impl<B: Builder> World<B> {
         // The node may crash between two outputs. The later ones then never leave the core.
         while self.net.node(node).up && self.doom_of(node).is_none() {
             let machine = self.host(node, shard).machine.as_mut();
-            let Some(output) = machine.expect("the node is up").poll_output() else { return Ok(()) };
+            let output = machine.expect("the node is up").poll_output();
+            self.take_marks(node, shard);
+            let Some(output) = output else { return Ok(()) };
             self.trace.output(self.now, shard, &output);
+            self.on_step(node, matches!(output, Output::Disk(_)));
             self.on_output(node, shard, output)?;
         }
         Ok(())
@@ -348,7 +355,7 @@ impl<B: Builder> World<B> {
     }
 
     pub(super) fn restart(&mut self, node: usize) -> Verdict {
-        if self.net.node(node).up {
+        if self.net.node(node).up || self.absence.as_ref().is_some_and(|absence| absence.node == node) {
             return Ok(());
         }
         let standing = self.net.node_mut(node);
@@ -440,6 +447,7 @@ impl<B: Builder> World<B> {
     fn node_down(&mut self, node: usize, crash: Crash, kind: Kind) {
         self.net.node_mut(node).up = false;
         self.plane.down(node);
+        self.aims.on_down(node);
         self.count_repairs(node);
         self.nodes[node].end(crash, self.config.rot);
         self.damage_while_down(node);
@@ -453,7 +461,8 @@ impl<B: Builder> World<B> {
             }
         }
         self.links_of_dead(node, crash);
-        let down = self.dice.crash.pick(&self.config.down).clone();
+        let at_once = std::mem::take(&mut self.nodes[node].returns_at_once);
+        let down = if at_once { &self.config.down[0] } else { self.dice.crash.pick(&self.config.down) };
         let pause = self.dice.crash.between(down.start, down.end);
         self.goes_on(kind, pause);
         self.after(pause, Event::Restart(node));

@@ -20,6 +20,7 @@ use highwater::metadata::request::{Reply, Request};
 use highwater_shards::handoff::{Homes, Report};
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
 use highwater_shards::mail::{Assignment, FromControl, Op, ToControl};
+use highwater_shards::marks;
 use highwater_shards::time::Instant;
 
 use self::handoffs::Handoffs;
@@ -135,6 +136,7 @@ impl Planes {
         let clock = cx.net.clock(node, cx.now);
         let member = &mut self.members[node];
         let outputs = member.host.handle(clock, input)?;
+        cx.marks.extend(marks::take().map(|mark| (node, mark)));
         let (life, timer) = (member.host.life, member.host.control.as_ref().and_then(Control::poll_timeout));
         if timer != member.timer {
             (member.timer, member.timers) = (timer, member.timers + 1);
@@ -377,6 +379,7 @@ impl Plane<SimWire> for Planes {
             cx.later.push((cx.now + cx.config.peace / 2, Event::Handoff));
         }
         self.groups.begin(cx.config, cx);
+        cx.judge.allows_loss = cx.config.allows_loss;
         if let Some(Damage::OneNode(victim)) = cx.config.damage {
             cx.judge.victim = Some(node_id(victim));
         }
@@ -391,7 +394,7 @@ impl Plane<SimWire> for Planes {
             placement: Placement::default(),
             // Few coordinators last for the usual 3 s while there are faults.
             first_rebalance_delay: Duration::from_millis(*cx.rng.pick(&[0, 100, 3000])),
-            feature_level: if cx.config.quorum || cx.config.forgets {
+            feature_level: if cx.config.quorum || cx.config.forgets || cx.config.aims() {
                 FeatureLevel::HIGHEST
             } else if cx.config.groups || cx.config.transactions || cx.config.repairs() {
                 FeatureLevel::REPAIR
@@ -602,6 +605,10 @@ impl Plane<SimWire> for Planes {
 
     fn hand_over(&mut self, next: &[(PartitionId, NodeId)], cx: &mut Cx<'_>) {
         self.elect_leaders(next, cx);
+    }
+
+    fn reassign(&mut self, id: PartitionId, replicas: Vec<NodeId>, cx: &mut Cx<'_>) {
+        self.append(Entry { commands: vec![operator::reassign(id, Some(replicas))] }, None, cx);
     }
 
     fn count(&self, counts: &mut world::Counts) {

@@ -40,6 +40,10 @@ impl Planes {
             let commands = vec![Command::SetFeatureLevel(level)];
             self.append(Entry { commands }, None, cx);
         }
+        // The other seeds stand for a cluster that can still be downgraded.
+        if cx.config.aims() && cx.rng.chance(850) {
+            self.append(Entry { commands: vec![Command::SetFeatureLevel(FeatureLevel::HIGHEST)] }, None, cx);
+        }
         for (at, made) in (1..).zip(&cx.config.topics) {
             let name = match cx.config.topics.len() as u128 - at {
                 0 if has_offsets => OFFSETS_TOPIC.to_owned(),
@@ -82,10 +86,6 @@ impl Planes {
         }
         let (&id, now) = places.nth(cx.rng.index(self.truth.len())).expect("within the length");
         let may_shrink = now.config.durability == Durability::Fsync && cx.config.damage.is_none();
-        let reassign = |replicas| {
-            let partitions = vec![NewReplicas { index: id.index, replicas }];
-            Command::Reassign(vec![ReassignTopic { topic: id.topic, partitions }])
-        };
         let commands = match cx.rng.below(10) {
             0..4 => {
                 // Without fsync, or on a bad disk, a topic with fewer replicas than
@@ -95,9 +95,9 @@ impl Planes {
                 let count = if may_shrink { 1 + cx.rng.index(most) } else { same.min(most) };
                 let mut nodes: Vec<NodeId> = (0..cx.config.nodes).map(node_id).collect();
                 let chosen = (0..count).map(|_| nodes.swap_remove(cx.rng.index(nodes.len())));
-                vec![reassign(Some(chosen.collect()))]
+                vec![reassign(id, Some(chosen.collect()))]
             }
-            4 => vec![reassign(None)],
+            4 => vec![reassign(id, None)],
             _ => {
                 let by = cx.rng.index(now.replicas.len());
                 prefer_another(id, now, by)
@@ -144,12 +144,16 @@ impl Planes {
     }
 }
 
+/// Returns the command that moves a partition, or with `None` cancels its move.
+pub(super) fn reassign(id: PartitionId, replicas: Option<Vec<NodeId>>) -> Command {
+    let partitions = vec![NewReplicas { index: id.index, replicas }];
+    Command::Reassign(vec![ReassignTopic { topic: id.topic, partitions }])
+}
+
 /// Returns the commands that make `now.replicas[at]` the partition's leader.
 fn prefer_another(id: PartitionId, now: &Assignment, at: usize) -> Vec<Command> {
     let mut order = now.replicas.clone();
     order.rotate_left(at);
-    let partitions = vec![NewReplicas { index: id.index, replicas: Some(order) }];
-    let reassign = Command::Reassign(vec![ReassignTopic { topic: id.topic, partitions }]);
     let (kind, topics) = (ElectionKind::Preferred, vec![(id.topic, vec![id.index])]);
-    vec![reassign, Command::ElectLeaders(ElectLeaders { kind, topics })]
+    vec![reassign(id, Some(order)), Command::ElectLeaders(ElectLeaders { kind, topics })]
 }

@@ -1,0 +1,134 @@
+//! Checks that what a replica knew as committed stays on the partition, or is set aside on that replica's disk
+//! (invariant I15). This must hold even after a bug has let a replica lead that lacks committed records.
+//!
+//! A record is identified by its offset and leader epoch. What a replica with a damaged disk knew does not count.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId};
+use highwater_shards::shard::ReplicaLook;
+
+use super::{Verdict, broken};
+
+pub const NAME: &str = "I15 survivors";
+
+#[derive(Debug, Default)]
+pub struct Survivors {
+    replicas: BTreeMap<(PartitionId, NodeId), Knowledge>,
+}
+
+#[derive(Debug, Default)]
+struct Knowledge {
+    /// The offsets of each leader epoch that the replica has had on its disk and below its high watermark.
+    committed: BTreeMap<LeaderEpoch, Range<u64>>,
+    /// The replica's current log is in `committed` up to here.
+    noted: u64,
+}
+
+/// A file in a partition's folder for records that were set aside.
+#[derive(Debug)]
+pub struct AsideFile {
+    /// From the offset in the file's name to the end of its last batch.
+    pub offsets: Range<u64>,
+    /// The batches that have records.
+    pub batches: Vec<(Range<u64>, LeaderEpoch)>,
+}
+
+/// What is left of a partition at the end of a run.
+pub struct Remains<'a> {
+    /// The records before this offset were deleted on purpose.
+    pub deleted: u64,
+    /// Whether compaction or damage may have taken batches from a replica before it set its log aside.
+    pub has_gaps: bool,
+    /// Returns the leader epoch of the leader's record at an offset.
+    pub on_leader: &'a dyn Fn(Offset) -> Option<LeaderEpoch>,
+    pub set_aside: &'a dyn Fn(NodeId) -> Vec<AsideFile>,
+}
+
+impl Survivors {
+    pub fn on_look(
+        &mut self,
+        partition: PartitionId,
+        node: NodeId,
+        look: &ReplicaLook,
+        epoch_of: &dyn Fn(Offset) -> Option<LeaderEpoch>,
+    ) {
+        let known = self.replicas.entry((partition, node)).or_default();
+        let end = look.high_watermark.min(look.flushed_end).0;
+        for at in known.noted.max(look.log_start.0)..end {
+            let Some(epoch) = epoch_of(Offset(at)) else { continue };
+            let range = known.committed.entry(epoch).or_insert(at..at);
+            *range = range.start.min(at)..range.end.max(at + 1);
+        }
+        known.noted = end;
+    }
+
+    /// Forgets a replica that an operator has removed.
+    pub fn on_left(&mut self, partition: PartitionId, node: NodeId) {
+        self.replicas.remove(&(partition, node));
+    }
+
+    pub fn audit(&self, partition: PartitionId, remains: &Remains<'_>) -> Verdict {
+        for (&(_, node), known) in self.replicas.iter().filter(|((id, _), _)| *id == partition) {
+            let files = (remains.set_aside)(node);
+            for (&epoch, range) in &known.committed {
+                let is_kept = |&at: &u64| {
+                    (remains.on_leader)(Offset(at)) == Some(epoch)
+                        || files.iter().any(|file| file.holds(at, epoch, remains.has_gaps))
+                };
+                if let Some(at) = (range.start.max(remains.deleted)..range.end).find(|at| !is_kept(at)) {
+                    let what = format!(
+                        "{partition}: node {node} knew {range:?} of epoch {epoch} as committed, and {at} is neither on \
+                         the leader nor set aside"
+                    );
+                    return Err(broken(NAME, what));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl AsideFile {
+    fn holds(&self, at: u64, epoch: LeaderEpoch, has_gaps: bool) -> bool {
+        match self.batches.iter().find(|(offsets, _)| offsets.contains(&at)) {
+            Some(&(_, found)) => found == epoch,
+            None => has_gaps && self.offsets.contains(&at),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Audits a replica that knew 0..6 of epoch 1, beside a leader that has the first `kept` of those.
+    fn audit(kept: u64, deleted: u64, aside: &[(Range<u64>, u32)], has_gaps: bool) -> bool {
+        let (partition, mut survivors) = (PartitionId::default(), Survivors::default());
+        let (log_start, high_watermark, log_end) = (Offset(0), Offset(6), Offset(9));
+        let look = ReplicaLook { leads: None, log_start, high_watermark, log_end, flushed_end: log_end };
+        survivors.on_look(partition, NodeId(1), &look, &|_| Some(LeaderEpoch(1)));
+        let batches =
+            || aside.iter().map(|(offsets, epoch)| (offsets.clone(), LeaderEpoch(*epoch))).collect();
+        let remains = Remains {
+            deleted,
+            has_gaps,
+            on_leader: &|at| Some(LeaderEpoch(if at.0 < kept { 1 } else { 2 })),
+            set_aside: &|_| vec![AsideFile { offsets: 2..6, batches: batches() }],
+        };
+        survivors.audit(partition, &remains).is_ok()
+    }
+
+    #[test]
+    fn each_committed_record_is_on_the_leader_or_set_aside_or_deleted() {
+        assert!(audit(6, 0, &[], false));
+        assert!(!audit(5, 0, &[], false));
+        assert!(audit(2, 0, &[(2..6, 1)], false));
+        assert!(!audit(1, 0, &[(2..6, 1)], true));
+        assert!(audit(0, 2, &[(2..6, 1)], false));
+        assert!(!audit(2, 0, &[(2..6, 2)], true));
+        assert!(!audit(2, 0, &[(2..3, 1), (4..6, 1)], false));
+        assert!(audit(2, 0, &[(2..3, 1), (4..6, 1)], true));
+    }
+}

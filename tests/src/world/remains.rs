@@ -1,0 +1,64 @@
+//! Shows [`crate::checkers::survivors`] what is left of each partition when a run ends.
+
+use highwater_shards::ids::{NodeId, Offset, PartitionId};
+use highwater_shards::shard::{ReplicaLook, Shard};
+
+use super::{Builder, FrontOf, World};
+use crate::checkers::survivors::{self, Remains};
+use crate::checkers::{Verdict, Violation, leaders, liveness};
+use crate::config::Damage;
+use crate::judge::Judge;
+use crate::net::index_of;
+use crate::plane::Plane;
+
+impl<B: Builder> World<B> {
+    /// Returns the shard that has a node's replica, and the replica's state.
+    pub(super) fn replica(&self, node: usize, id: PartitionId) -> Option<(&Shard<FrontOf<B>>, ReplicaLook)> {
+        let machines = self.nodes[node].hosts.iter().filter_map(|host| host.machine.as_ref());
+        machines.filter_map(B::to_look_into).find_map(|shard| Some((shard, shard.look(id)?)))
+    }
+
+    /// Whether the run goes on after `violation`. Once acknowledged records are lost, clients hear nothing sound.
+    pub(super) fn tolerates(&self, violation: &Violation) -> bool {
+        let always = [survivors::NAME, leaders::NAME, liveness::NAME, "fatal", "disk contract"];
+        self.config.allows_loss && !always.contains(&violation.checker)
+    }
+
+    /// Describes a partition whose replicas do not all have the log of a leader, if there is one.
+    pub(super) fn uneven(&self) -> Option<String> {
+        self.watched.iter().filter(|_| self.config.aims()).find_map(|&id| {
+            let now = &self.plane.truth()?[&id];
+            let look = |node: NodeId| self.replica(index_of(node), id).map(|(_, look)| look);
+            let end = now.leader.and_then(look).filter(|look| look.leads.is_some()).map(|look| look.log_end);
+            let ends: Vec<_> = now.replicas.iter().map(|&node| look(node).map(|look| look.log_end)).collect();
+            let is_even = end.is_some() && ends.iter().all(|&other| other == end);
+            (!is_even).then(|| format!("the leader of {id} ends at {end:?}, and its replicas at {ends:?}"))
+        })
+    }
+
+    pub(super) fn audit_remains(&self) -> Verdict {
+        for &id in self.watched.iter().filter(|_| self.config.aims()) {
+            let leader =
+                self.plane.truth().and_then(|truth| truth[&id].leader).expect("the run waited for one");
+            let (shard, look) = self.replica(index_of(leader), id).expect("the run waited for it");
+            let log = self.config.log(id);
+            let has = |at: &Offset| (look.log_start..look.log_end).contains(at);
+            let set_aside = |node| {
+                let hosts = self.nodes[index_of(node)].hosts.iter();
+                hosts.flat_map(|host| host.disk.set_aside(id)).collect::<Vec<_>>()
+            };
+            let remains = Remains {
+                deleted: if log.retention_bytes.is_some() {
+                    look.log_start.0
+                } else {
+                    self.judge.deleted(id)
+                },
+                has_gaps: log.compact || self.config.damage == Some(Damage::OneCopy),
+                on_leader: &|at| Some(at).filter(has).and_then(|at| shard.epoch_of(id, at)),
+                set_aside: &set_aside,
+            };
+            self.judge.audit_remains(id, &remains)?;
+        }
+        Ok(())
+    }
+}
