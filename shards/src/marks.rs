@@ -80,6 +80,68 @@ marks! {
     SegmentReplaced,
     /// A follower truncates where its leader's log diverges.
     FollowerTruncates,
+    /// A follower truncates records below its high watermark.
+    CommittedTruncated,
+    /// A follower empties its log and restarts it where its leader's begins.
+    LogRestarts,
+    /// A follower notes on its disk that it has reached the start of a leader epoch.
+    EpochJoined,
+    /// A replica lowers its trust, because it is about to give up committed records.
+    Relinquishes,
+    /// A checkpoint says so.
+    RelinquishingStored,
+    /// Such a replica has caught up.
+    Refilled,
+    /// A replica that may have lost its end is proven.
+    SuspectProven,
+    /// An elected replica begins to compare its log.
+    CandidateStands,
+    /// It leads although too few replicas have confirmed its log.
+    CandidateLeadsUnconfirmed,
+    /// It passes the lead to a better log.
+    CandidatePassesLead,
+    /// It copies the end of a better log.
+    CandidateCopiesTail,
+    /// It truncates what the better log does not have.
+    CandidateTruncates,
+    /// It cannot be repaired, and gives way to a whole replica.
+    CandidateGivesWay,
+    /// A leader that has added nothing steps back before a follower that has seen more committed.
+    LeaderStepsBack,
+    /// A leader with a hole passes the lead on.
+    LeaderResigns,
+    /// A leader truncates at a hole that was never committed.
+    UncommittedHoleTruncated,
+    /// A leader lets tombstones go, since all replicas have compacted that far.
+    RemovalAdvances,
+    /// A log that is copied from a compacted one notes which tombstones it will lack.
+    CopyLacksTombstones,
+    /// A follower finds that its log ends before removed tombstones.
+    LogEndsStale,
+    /// Such a log is recopied, and goes on.
+    StaleLogResumes,
+    /// A replica learns of a hole.
+    HoleFound,
+    /// It begins to write a segment anew.
+    RepairBegins,
+    /// It begins to fetch a whole segment, because tombstones may be lost.
+    RecopyBegins,
+    /// Another replica supplies batches for that.
+    RepairSupplied,
+    /// The new segment takes the place of the old one.
+    RepairDone,
+    /// The new segment is given up.
+    RepairFails,
+    /// A repaired log is read for its producers and transactions.
+    LogReread,
+    /// A follower refuses to truncate committed records.
+    VetoRaised,
+    /// The leader passes the lead to it.
+    VetoUpheld,
+    /// The leader goes on.
+    VetoOverruled,
+    /// Committed records are written to a folder beside the log.
+    SetAside,
 }
 
 const _: () = assert!(Branch::ALL.len() <= u128::BITS as usize);

@@ -22,6 +22,8 @@ pub enum Directive {
     Elected(Vec<Elected>),
     /// Precedes the assignments of partitions that commit by quorum. An assignment without it commits by the whole ISR.
     Quorums(Vec<(PartitionId, Quorum)>),
+    /// Precedes the assignments of partitions whose leader epoch has seen a veto.
+    Vetoes(Vec<(PartitionId, Veto)>),
     /// Checks all segments now, and replaces the checkpoint.
     Verify,
     /// Gives up the records of a partition that no running replica has. Only its elected leader acts on this.
@@ -40,12 +42,14 @@ pub struct Peer {
     pub may_lead: bool,
     /// Whether its release says when its disk stalls, and takes the lead from a node that says so.
     pub reports_stalls: bool,
+    /// Whether its release supports feature level 10.
+    pub vetoes: bool,
 }
 
 impl Peer {
     /// Describes a node that takes part in everything and may lead.
     pub fn new(node: NodeId) -> Self {
-        Self { node, repairs: true, may_lead: true, reports_stalls: true }
+        Self { node, repairs: true, may_lead: true, reports_stalls: true, vetoes: true }
     }
 }
 
@@ -68,6 +72,32 @@ impl Elected {
     }
 }
 
+/// What a veto means for one leader epoch of a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub enum Veto {
+    /// The epoch began because this follower refused to truncate. If its leader leads, the followers obey.
+    Raised(NodeId),
+    /// The epoch's leader has the records that its predecessor lacked, and compares no further.
+    Upheld,
+    /// The leader was elected uncleanly, so the followers obey without a comparison.
+    Overruled,
+}
+
+/// Why a [`Handover`] is asked for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum Reason {
+    /// The successor has a better log or disk.
+    #[default]
+    Successor,
+    /// The successor refuses to truncate committed records, and asks for a comparison.
+    Veto,
+    /// The leader has found that veto right.
+    VetoUpheld,
+}
+
 /// An elected leader's request to pass the lead to a replica with a better log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -81,6 +111,9 @@ pub struct Handover {
     pub partition_epoch: PartitionEpoch,
     /// The successor, and the registration under which it described its log.
     pub to: (NodeId, RegistrationEpoch),
+    /// The metadata log has a command for each reason, and does not store this.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub reason: Reason,
 }
 
 impl Handover {
@@ -90,7 +123,7 @@ impl Handover {
         epochs: (LeaderEpoch, PartitionEpoch),
         to: (NodeId, RegistrationEpoch),
     ) -> Self {
-        Self { partition, leader_epoch: epochs.0, partition_epoch: epochs.1, to }
+        Self { partition, leader_epoch: epochs.0, partition_epoch: epochs.1, to, reason: Reason::Successor }
     }
 }
 

@@ -206,6 +206,11 @@ pub enum Command {
     Queue(QueueChange),
     /// Changes what the cluster has in its bucket. Needs [`FeatureLevel::TIERS`].
     Tier(crate::tiers::Change),
+    /// Has the leaders of partitions compare their logs with followers that refuse to truncate committed records, and raises
+    /// the cluster's feature level to [`FeatureLevel::VETO`].
+    RaiseVeto(Vec<Handover>),
+    /// Passes the lead of partitions to such followers.
+    UpholdVeto(Vec<Handover>),
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -456,7 +461,7 @@ impl Command {
             Self::Store(op) => op.weight(),
             Self::Queue(change) => change.weight(),
             Self::Tier(change) => change.weight(),
-            Self::HandOver(all) => HANDOVER_WEIGHT * all.len(),
+            Self::HandOver(all) | Self::RaiseVeto(all) | Self::UpholdVeto(all) => HANDOVER_WEIGHT * all.len(),
             Self::Security(change) => change.weight(),
             Self::SetListeners { listeners, .. } => {
                 18 + listeners.iter().map(Advertised::weight).sum::<usize>()

@@ -174,6 +174,8 @@ pub struct Image {
     /// The partitions whose committed records may have fewer copies than are wanted now, each with the number that is
     /// assured. An entry lasts until the leader confirms the wanted number (rule R48 in `shards/README.md`).
     pub(crate) assured: OrdMap<PartitionId, usize>,
+    /// The last leader epoch of each partition that has seen a veto.
+    pub(crate) vetoes: OrdMap<PartitionId, (LeaderEpoch, highwater_shards::repair::Veto)>,
     /// The shard that owns this node's replica of each partition. This mapping is not replicated: each node chooses its
     /// own and stores it locally.
     local_shards: OrdMap<PartitionId, ShardId>,

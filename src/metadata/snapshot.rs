@@ -11,6 +11,7 @@ use bytes::Bytes;
 use highwater_shards::ids::{
     LeaderEpoch, NodeId, PartitionEpoch, PartitionId, ProducerId, Revision, TopicId,
 };
+use highwater_shards::repair::Veto;
 use serde::{Deserialize, Serialize};
 
 use super::envelope::{self, EnvelopeError, Schema};
@@ -27,7 +28,9 @@ use super::quotas::{Entity, Rates};
 use super::security::Security;
 use super::tiers::Tiers;
 
-const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 9 };
+const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 10 };
+/// The snapshot schema used while the feature level is below [`FeatureLevel::VETO`]. It lacks [`Vetoes`].
+const WITHOUT_VETOES: Schema = Schema { schema: 9, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::TIERS`]. It lacks [`Tiers`].
 const WITHOUT_TIERS: Schema = Schema { schema: 8, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::QUEUES`]. It lacks [`Queues`].
@@ -86,6 +89,9 @@ type Assured = Vec<(PartitionId, usize)>;
 
 /// The share groups, and the settings of groups. They are encoded after [`Assured`].
 type Queues = (Vec<(Arc<str>, Arc<ShareGroup>)>, Vec<(Arc<str>, Arc<GroupConfig>)>);
+
+/// The last veto of each partition that had one. They are encoded after [`Tiers`].
+type Vetoes = Vec<(PartitionId, (LeaderEpoch, Veto))>;
 
 #[derive(Serialize, Deserialize)]
 struct Node {
@@ -221,7 +227,11 @@ pub fn encode(image: &Image) -> Vec<u8> {
     if image.feature_level < FeatureLevel::TIERS {
         return envelope::seal(WITHOUT_TIERS, &(rest, level_5, assured, queues));
     }
-    envelope::seal(SNAPSHOT, &((rest, level_5, assured, queues), &image.tiers))
+    let rest = (rest, level_5, assured, queues);
+    if image.feature_level < FeatureLevel::VETO {
+        return envelope::seal(WITHOUT_VETOES, &(rest, &image.tiers));
+    }
+    envelope::seal(SNAPSHOT, &(rest, &image.tiers, Vetoes::from_iter(image.vetoes.clone())))
 }
 
 /// Decodes a snapshot of schema 8 or older. Fields that an older version lacks are left empty.
@@ -252,15 +262,20 @@ fn open_without_tiers(bytes: &[u8]) -> Result<(WithStore, Level5, Assured, Queue
 /// Decodes the cluster metadata from the output of [`encode`]. A snapshot does not include this node's assignment of
 /// partitions to shards, so that assignment is empty.
 pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
-    let (rest, tiers) = match envelope::open(SNAPSHOT, bytes) {
+    let (rest, tiers, vetoes) = match envelope::open(SNAPSHOT, bytes) {
+        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_VETOES.schema => {
+            let (rest, tiers) = envelope::open(WITHOUT_VETOES, bytes)?;
+            (rest, tiers, Vetoes::new())
+        }
         Err(EnvelopeError::Newer { found, .. }) if found < SNAPSHOT.schema => {
-            (open_without_tiers(bytes)?, Tiers::default())
+            (open_without_tiers(bytes)?, Tiers::default(), Vetoes::new())
         }
         opened => opened?,
     };
     let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5, assured, queues) = rest;
     let mut image = Image::default();
     image.tiers = tiers;
+    image.vetoes = vetoes.into_iter().collect();
     image.store = KeyValues::restore(store);
     image.assured = assured.into_iter().collect();
     (image.share_groups, image.group_configs) =

@@ -73,6 +73,7 @@ fn damage(index: u32) -> (PartitionId, Damage) {
     let mut damage = Damage::default();
     damage.holes = (0..u64::from(index)).map(|i| Offset(10 + i * 500)..Offset(10 + i * 700)).collect();
     damage.derived_end = (index > 1).then_some(Offset(510));
+    damage.removed = Offset(if index == 3 { 900 } else { 0 });
     (damage.is_tail_suspect, damage.is_start_unknown) = (index == 0, index == 3);
     (log(index, 0, 0).partition, damage)
 }

@@ -68,6 +68,7 @@ impl Partition {
     pub(super) fn lead(&mut self, now: Instant, assignment: &Assignment) {
         let epoch = assignment.leader_epoch;
         self.epochs.begin(epoch, self.ends.log);
+        self.removal.cut(self.ends.log);
         let mut in_sync = InSync::new(self.node, now, &assignment.replicas, &assignment.isr);
         in_sync.on_local(now, self.ends);
         self.role = Role::Leader(Leader {

@@ -15,8 +15,11 @@ pub mod isr;
 pub mod leader;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod producers;
+mod removal;
+pub(crate) mod repair;
 mod standing;
 mod transactions;
+pub(crate) mod trust;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod waiters;
 
@@ -27,6 +30,7 @@ use crate::ids::{ConnId, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionI
 use crate::log::checkpoint::LogState;
 use crate::mail::{Assignment, Durability, EpochEnd, PartitionConfig, PartitionError, ReadEnds};
 use crate::quorum::Quorum;
+use crate::repair::Veto;
 use crate::stream::Handle;
 use crate::tier::Tiered;
 use crate::time::Instant;
@@ -75,13 +79,16 @@ pub struct Partition {
     joined: Option<(LeaderEpoch, Offset)>,
     /// Whether the partition has other replicas, and all of them say how complete their logs are.
     pub(crate) compares: bool,
-    /// Whether the replica has been in the ISR since its node started, and so has shown that it lost nothing.
-    pub(crate) is_proven: bool,
+    /// Changed only by `Replicas::change_trust`, which tells the storage.
+    pub(crate) trust: trust::Trust,
+    pub(crate) prognosis: repair::Prognosis,
+    /// What the metadata says of a veto in the leader epoch of the latest assignment.
+    pub(crate) veto: Option<Veto>,
     /// The terms of the latest assignment, if the partition commits by quorum.
     pub(crate) quorum: Option<Quorum>,
     /// See [`Damage::derived_end`](crate::log::checkpoint::Damage::derived_end).
     derived_end: Option<Offset>,
-    pub(crate) removal: standing::Removal,
+    pub(crate) removal: removal::Removal,
     /// What is in the bucket, if the topic is tiered.
     pub(crate) tiered: Option<Box<Tiered>>,
     log_start: Offset,
@@ -179,10 +186,12 @@ impl Partition {
             is_fully_replicated: false,
             joined: None,
             compares: false,
-            is_proven: false,
+            trust: trust::Trust::default(),
+            prognosis: repair::Prognosis::default(),
+            veto: None,
             quorum: None,
             derived_end: None,
-            removal: standing::Removal::default(),
+            removal: removal::Removal::default(),
             tiered: None,
             log_start: Offset::ZERO,
             ends: Ends::default(),
@@ -263,6 +272,12 @@ impl Partition {
         };
         self.advance_high_watermark();
         assigned
+    }
+
+    /// Returns where the records in the bucket end, if this log does not continue them (rule R55).
+    pub(crate) fn history_end_if_apart(&self) -> Option<Offset> {
+        let tiered = self.tiered.as_deref()?;
+        (!tiered.is_continued_by(self.log_start..self.ends.log, |at| self.epoch_of(at))).then_some(tiered.end)
     }
 
     pub(crate) fn would_lead_anew(&self, assignment: &Assignment) -> bool {
@@ -346,7 +361,10 @@ impl Partition {
     pub(crate) fn rewind(&mut self, end: Offset) {
         self.joined = self.joined.filter(|&(_, needed)| needed <= end);
         self.derived_end = self.derived_end.filter(|&derived| derived < end);
-        self.removal.cut(end);
+        // An empty log has what is removed from the leader that it is about to copy.
+        if self.log_start < self.ends.log {
+            self.removal.cut(end);
+        }
         self.ends = Ends { log: self.ends.log.min(end), flushed: self.ends.flushed.min(end) };
         self.log_start = self.log_start.min(end);
         self.high_watermark = self.high_watermark.min(end);
@@ -397,7 +415,10 @@ impl Partition {
 
     /// Ends recovery, and clamps the restored state to the recovered log end offset.
     pub fn recovered(&mut self) {
+        // A copy that was under way goes on.
+        let removal = self.removal;
         self.rewind(self.ends.log);
+        self.removal = removal;
         self.high_watermark = self.high_watermark.max(self.log_start);
     }
 

@@ -1,5 +1,5 @@
-//! What a replica knows about how complete it is: its position in a comparison of logs, the part of its log that its
-//! producers and transactions do not reflect yet, and the tombstones that may be gone. This module is pure.
+//! What a replica knows about how complete it is: its position in a comparison of logs, and the part of its log that its
+//! producers and transactions do not reflect yet. This module is pure.
 
 use super::leader::Join;
 use super::producers::Producers;
@@ -9,32 +9,6 @@ use crate::ids::{LeaderEpoch, NodeId, Offset, PartitionEpoch};
 use crate::stream::Standing;
 use crate::time::Instant;
 use crate::transaction::ledger::Entry;
-
-/// How far compaction may remove tombstones and markers (rule R39).
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Removal {
-    /// All replicas have compacted this far.
-    pub removable: Offset,
-    /// This log may lack tombstones and markers below this offset.
-    pub removed: Offset,
-    /// Other logs have removed tombstones below this offset, which this log must still apply to its own records.
-    pub owed: Offset,
-}
-
-impl Removal {
-    pub(super) fn cut(&mut self, end: Offset) {
-        (self.removable, self.removed) = (self.removable.min(end), self.removed.min(end));
-        self.owed = self.owed.min(end);
-    }
-
-    /// Notes that other logs may have removed tombstones below `removed`. An empty log has nothing to apply them to.
-    pub fn on_removed_elsewhere(&mut self, removed: Offset, is_empty: bool) {
-        if removed > self.removed {
-            self.removed = removed;
-            self.owed = if is_empty { self.owed } else { removed };
-        }
-    }
-}
 
 impl Partition {
     pub(crate) fn node(&self) -> NodeId {
@@ -96,7 +70,9 @@ impl Partition {
             log_start: self.log_start,
             log_end: self.ends.log,
             high_watermark: self.high_watermark,
-            is_proven: self.is_proven,
+            is_proven: self.trust.is_proven(),
+            is_suspect: self.trust.is_suspect(),
+            is_beyond_repair: self.prognosis.is_beyond_repair,
             is_blind: self.derived_end.is_some(),
             ..Standing::default()
         }

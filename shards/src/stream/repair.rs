@@ -35,7 +35,7 @@ pub(crate) struct Standing {
     pub high_watermark: Offset,
     /// The end of the durably compacted part, or 0 while the log is damaged.
     pub cleaned: Offset,
-    /// Whether the replica has been in the ISR since its node started.
+    /// Whether the replica has shown since its node started that it lacks nothing that it has acknowledged.
     pub is_proven: bool,
     /// Whether it knows that records after `log_end` may have been lost.
     pub is_suspect: bool,
@@ -44,6 +44,15 @@ pub(crate) struct Standing {
     pub has_holes: bool,
     /// Whether it was elected, and could not get the records without which it cannot lead.
     pub is_beyond_repair: bool,
+    /// Whether it may hold records whose tombstones it can no longer get. Releases before feature level 10 ignore this.
+    pub is_stale: bool,
+}
+
+impl Standing {
+    /// Whether the replica knows of nothing that it lacks.
+    pub fn is_whole(&self) -> bool {
+        !(self.has_holes || self.is_blind || self.is_suspect || self.is_stale)
+    }
 }
 
 /// What a leader tells a follower before it accepts the subscription, and again when it changes.
@@ -95,7 +104,7 @@ pub(crate) enum Repair {
     Stalled,
     /// A leader whose disk stands still asks the follower to take the lead.
     Succeed,
-    /// A leader lets a follower empty its log, if that is the only way to mend its holes.
+    /// A leader before feature level 10 lets a follower with holes empty its log. Followers recopy instead.
     StartAnew,
 }
 
@@ -129,7 +138,8 @@ impl Encoder {
                     [s.log_start, s.log_end, s.high_watermark, s.cleaned]
                         .iter()
                         .for_each(|o| out.put_u64(o.0));
-                    let flags = [s.is_proven, s.is_suspect, s.is_blind, s.has_holes, s.is_beyond_repair];
+                    let flags =
+                        [s.is_proven, s.is_suspect, s.is_blind, s.has_holes, s.is_beyond_repair, s.is_stale];
                     out.put_u8((0..).zip(flags).map(|(bit, is_set)| u8::from(is_set) << bit).sum());
                 }
                 Repair::Terms(t) => {
@@ -178,8 +188,8 @@ impl<M: Message> Message for WithRepair<M> {
                 let (log_start, log_end, high_watermark, cleaned) =
                     (f.offset()?, f.offset()?, f.offset()?, f.offset()?);
                 let flags = f.u8()?;
-                let [is_proven, is_suspect, is_blind, has_holes, is_beyond_repair] =
-                    [1, 2, 4, 8, 16].map(|bit| flags & bit != 0);
+                let [is_proven, is_suspect, is_blind, has_holes, is_beyond_repair, is_stale] =
+                    [1, 2, 4, 8, 16, 32].map(|bit| flags & bit != 0);
                 if log_start > log_end || high_watermark > log_end {
                     return Err(StreamError::Impossible("a log start or high watermark above the log end"));
                 }
@@ -195,6 +205,7 @@ impl<M: Message> Message for WithRepair<M> {
                     is_blind,
                     has_holes,
                     is_beyond_repair,
+                    is_stale,
                 })
             }
             33 => Repair::Terms(Terms {

@@ -95,6 +95,11 @@ fn report_damage(
             format!("the start of {name} was lost with a checkpoint, so a hole there may be deleted records");
         report.finding(path, 0, Severity::Noted, reason)?;
     }
+    if damage.removed.0 > 0 {
+        let reason =
+            format!("{name} has records from a log that was compacted up to offset {}", damage.removed);
+        report.finding(path, 0, Severity::Noted, reason)?;
+    }
     if let Some(from) = damage.derived_end {
         let reason =
             format!("{name} must be read again from offset {from}, for its producers and transactions");

@@ -424,6 +424,7 @@ impl Control {
         self.publications.told_last = revision;
         for ((shard, assign), unassign) in self.shard_ids().zip(assigns).zip(unassigns) {
             self.tell_elected(shard, &view, &assign);
+            self.tell_vetoes(shard, &view, &assign);
             let message = FromControl::Delta { revision, view: view.clone(), assign, unassign };
             self.outputs.push_back(Output::ToShard { shard, message });
         }

@@ -10,7 +10,7 @@ use highwater_metadata::command::{Command, HANDOVER_WEIGHT};
 use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::mail::{Assignment, FromControl};
-use highwater_shards::repair::{Directive, Elected, Handover, Peer};
+use highwater_shards::repair::{Directive, Elected, Handover, Peer, Reason};
 
 use super::Control;
 use crate::io::Output;
@@ -57,6 +57,7 @@ impl Control {
             (peer.repairs, peer.may_lead) =
                 (info.feature_level >= FeatureLevel::REPAIR, info.capabilities.leader);
             peer.reports_stalls = info.feature_level >= FeatureLevel::QUORUM;
+            peer.vetoes = info.feature_level >= FeatureLevel::VETO;
             peer
         });
         let peers: Arc<[Peer]> = peers.collect();
@@ -91,17 +92,37 @@ impl Control {
         }
     }
 
-    /// Returns a command with as many of the waiting requests as fit into `bytes_max`.
+    /// Sends the vetoes that concern `assignments`.
+    pub(super) fn tell_vetoes(&mut self, shard: ShardId, view: &Image, assignments: &[Assignment]) {
+        let vetoes: Vec<_> =
+            assignments.iter().filter_map(|a| Some((a.partition, view.veto(a.partition)?))).collect();
+        if !vetoes.is_empty() {
+            self.direct(shard, Directive::Vetoes(vetoes));
+        }
+    }
+
+    /// Returns a command with as many of the waiting requests as have the first one's reason and fit into `bytes_max`.
     pub(super) fn handover_command(&mut self, bytes_max: usize) -> Option<Command> {
-        let is_known = self.image.nodes.values().all(|node| node.feature_level >= FeatureLevel::REPAIR);
+        let reason = self.comparisons.handovers.first_key_value()?.1.reason;
+        let (command, level): (fn(Vec<Handover>) -> Command, _) = match reason {
+            Reason::Veto => (Command::RaiseVeto, FeatureLevel::VETO),
+            Reason::VetoUpheld => (Command::UpholdVeto, FeatureLevel::VETO),
+            _ => (Command::HandOver, FeatureLevel::REPAIR),
+        };
+        let is_known = self.image.nodes.values().all(|node| node.feature_level >= level);
         let is_current = |handover: &Handover| {
             let state = self.image.partition(handover.partition);
             is_known && state.is_some_and(|state| state.partition_epoch == handover.partition_epoch)
         };
-        let waiting =
-            std::iter::from_fn(|| self.comparisons.handovers.pop_first()).map(|(_, handover)| handover);
+        let waiting = std::iter::from_fn(|| {
+            self.comparisons
+                .handovers
+                .first_entry()
+                .filter(|next| next.get().reason == reason)
+                .map(|next| next.remove())
+        });
         let all: Vec<Handover> =
             waiting.filter(is_current).take(bytes_max.saturating_sub(4) / HANDOVER_WEIGHT).collect();
-        (!all.is_empty()).then_some(Command::HandOver(all))
+        (!all.is_empty()).then(|| command(all))
     }
 }

@@ -14,6 +14,7 @@ mod quotas;
 mod reassign;
 mod security;
 mod tiers;
+mod veto;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -77,7 +78,7 @@ pub enum Outcome {
     NodeConfigSet(Result<(), Refusal>),
     /// One result per partition of [`Command::AlterIsr`].
     IsrAltered(Vec<Result<(), Refusal>>),
-    /// One result per partition of [`Command::ElectLeaders`] or [`Command::HandOver`].
+    /// One result per partition of [`Command::ElectLeaders`], [`Command::HandOver`] or a veto.
     Elected(Vec<Result<(), Refusal>>),
     /// One result per partition of [`Command::Reassign`].
     Reassigned(Vec<Result<(), Refusal>>),
@@ -143,6 +144,12 @@ impl Image {
             Command::ElectLeaders(elect) => Outcome::Elected(self.elect_leaders(elect, delta)),
             Command::HandOver(all) => {
                 Outcome::Elected(all.iter().map(|one| self.hand_over(one, delta)).collect())
+            }
+            Command::RaiseVeto(all) => {
+                Outcome::Elected(all.iter().map(|one| self.raise_veto(one, delta)).collect())
+            }
+            Command::UpholdVeto(all) => {
+                Outcome::Elected(all.iter().map(|one| self.uphold_veto(one, delta)).collect())
             }
             Command::Reassign(topics) => Outcome::Reassigned(
                 topics
@@ -336,6 +343,7 @@ impl Image {
         delta.removed.extend(partition_ids(&topic, 0));
         for id in partition_ids(&topic, 0) {
             self.assured.remove(&id);
+            self.vetoes.remove(&id);
         }
         self.delete_queues(id, delta);
         self.align_shelf(id);

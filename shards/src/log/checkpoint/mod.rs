@@ -110,6 +110,9 @@ pub struct Damage {
     pub is_tail_suspect: bool,
     /// Whether the log start was lost with the checkpoint. A hole at the start may then be records that were deleted.
     pub is_start_unknown: bool,
+    /// The offset below which the log may lack tombstones and markers, because it has records from a compacted log. 0 if
+    /// its own compaction has got that far. This alone is no damage.
+    pub removed: Offset,
 }
 
 /// A partition's state for one idempotent producer, used to detect duplicate and out-of-order batches.

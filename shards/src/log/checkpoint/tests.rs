@@ -285,7 +285,7 @@ fn hostile_records_under_right_crcs_are_refused_without_allocating_for_them() {
 
 fn damage() -> Damage {
     let holes = vec![Offset(1_010)..Offset(1_300), Offset(2_000)..Offset(2_000)];
-    Damage { holes, derived_end: Some(Offset(1_010)), is_tail_suspect: true, is_start_unknown: false }
+    Damage { holes, derived_end: Some(Offset(1_010)), is_tail_suspect: true, ..Damage::default() }
 }
 
 /// Returns the bytes of a checkpoint of two logs, the first of which has `damage`.

@@ -22,8 +22,10 @@ pub(in crate::log) struct Rewrite {
     pub name: SegmentName,
     /// The offsets that the new segment covers.
     pub range: Range<Offset>,
-    /// The damaged segment, or `None` if the offsets lie between segments.
-    pub walk: Option<Walk>,
+    /// The segment whose place the new one takes, or `None` if the offsets lie between segments.
+    pub replaces: Option<SegmentName>,
+    /// Reads what is sound of that segment, unless all batches are to be supplied.
+    walk: Option<Walk>,
     /// The offset after the last batch that was written.
     pub written: Offset,
     /// The offsets that must be supplied before the work goes on.
@@ -52,9 +54,18 @@ pub(in crate::log) enum Next {
 impl Rewrite {
     /// Begins to replace the segment that `walk` reads.
     pub fn of_segment(walk: Walk, log_start: Offset) -> Self {
-        let SegmentMeta { base, end, begun_ms, .. } = walk.segment;
-        let name = SegmentName { generation: walk.name.compactions() + 1, ..walk.name };
-        Self { walk: Some(walk), gap: base..base, log_start, ..Self::of_gap(name, end, u64::MAX, begun_ms) }
+        let (name, segment) = (walk.name, walk.segment);
+        Self { walk: Some(walk), gap: segment.base..segment.base, ..Self::of_copy(name, segment, log_start) }
+    }
+
+    /// Begins to replace the segment `old`, and keeps none of its batches.
+    pub fn of_copy(old: SegmentName, segment: SegmentMeta, log_start: Offset) -> Self {
+        let name = SegmentName { generation: old.compactions() + 1, ..old };
+        Self { replaces: Some(old), log_start, ..Self::of_gap(name, segment.end, u64::MAX, segment.begun_ms) }
+    }
+
+    pub fn is_copy(&self) -> bool {
+        self.replaces.is_some() && self.walk.is_none()
     }
 
     /// Begins a segment `name` for offsets up to `end` that no file holds.
@@ -62,6 +73,7 @@ impl Rewrite {
         Self {
             name,
             range: name.base..end,
+            replaces: None,
             walk: None,
             written: name.base,
             gap: name.base..end,
@@ -140,7 +152,7 @@ impl Rewrite {
                 batch = batch::filler(offsets.start, offsets.end.0 - offsets.start.0, epoch);
             }
             // The log start may lie within a batch.
-            if self.walk.is_none() && self.output.is_none() {
+            if self.replaces.is_none() && self.output.is_none() {
                 (self.name.base, self.range.start, self.written) =
                     (offsets.start, offsets.start, offsets.start);
             }

@@ -146,6 +146,11 @@ pub trait Noted {
     fn derived_end(&self, _: Slot) -> Option<Offset> {
         None
     }
+
+    /// Returns [`Damage::removed`](crate::log::checkpoint::Damage::removed), however far the log is compacted.
+    fn removed(&self, _: Slot) -> Offset {
+        Offset::ZERO
+    }
 }
 
 /// The offset range, size limit and priority of a read from one log.
@@ -283,6 +288,8 @@ pub enum RepairEvent {
     Rewound(Offset),
     /// The batches that recovery reports from now on follow a hole that begins at this offset.
     Underived(Offset),
+    /// The checkpoint has this [`Damage::removed`](crate::log::checkpoint::Damage::removed).
+    Removed(Offset),
     /// The log's damage or its compacted part has changed.
     Changed,
     /// The segment that is being written needs the batches of these offsets.

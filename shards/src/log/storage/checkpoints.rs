@@ -57,6 +57,10 @@ pub(super) struct Checkpoints {
     state: State,
     /// Sequence number of the most recently started checkpoint. Numbering begins at 1.
     number: u64,
+    /// The number of the last checkpoint that is complete.
+    completed: u64,
+    /// Whether checkpoints leave out [`Damage::removed`], which a node of the cluster could not go back to.
+    pub omits_removed: bool,
     /// The journal's size in bytes at the moment when the last checkpoint completed.
     live_then: u64,
     /// The journal's flush position at the start of the latest checkpoint, as a write sequence number.
@@ -259,6 +263,15 @@ impl Checkpoints {
 }
 
 impl Storage {
+    /// Asks for a checkpoint that begins after this call, and returns its number.
+    pub(crate) fn checkpoint_soon(&mut self) -> u64 {
+        self.checkpoints.want()
+    }
+
+    pub(crate) fn has_checkpoint(&self, number: u64) -> bool {
+        self.checkpoints.completed >= number
+    }
+
     /// Continues the checkpoint in progress, or begins one if it is due.
     pub(super) fn step_checkpoint(&mut self, noted: &dyn Noted) {
         if matches!(self.checkpoints.state, State::Idle) {
@@ -396,7 +409,7 @@ impl Storage {
             turns = turns.saturating_sub(1 + segments / SEGMENTS_AS_LOG);
             let slot = Slot(u32::try_from(syncing.next).expect("slots are 32 bits"));
             syncing.next += 1;
-            self.open_log(&mut syncing, slot);
+            self.open_log(&mut syncing, slot, self.removed_to_store(noted, slot));
         }
         self.checkpoints.state = match syncing.open.is_empty() && syncing.under_way == 0 {
             true if syncing.failed => State::Idle,
@@ -418,7 +431,7 @@ impl Storage {
     }
 
     /// Starts checkpointing one log: stores a snapshot of its segment list in `syncing`, and queues syncs of its files.
-    fn open_log(&mut self, syncing: &mut Syncing, slot: Slot) {
+    fn open_log(&mut self, syncing: &mut Syncing, slot: Slot, removed: Offset) {
         let Some(log) = self.logs[slot.0 as usize].as_deref_mut() else { return };
         let is_replaced = self.checkpoints.replaced.contains(&log.partition);
         if log.is_hidden && log.dropped.is_none() {
@@ -427,7 +440,8 @@ impl Storage {
         }
         // If a log was truncated to nothing, its folder must be synced before the journal
         // releases the truncation. Otherwise the removed segments could come back.
-        let is_blank = log.is_blank() && !log.folder_unsynced && !self.damaged.contains_key(&slot);
+        let lacks = self.damaged.contains_key(&slot) || removed > Offset::ZERO;
+        let is_blank = log.is_blank() && !log.folder_unsynced && !lacks;
         // A rebuild knows nothing of a drop that the journal does not hold, and must find no gap in that log.
         let is_gone = log.dropped.is_some() || (log.is_hidden && log.unsynced_from.is_none());
         if is_gone || is_replaced || is_blank {
@@ -463,7 +477,7 @@ impl Storage {
             left += 1;
         }
         let changes = log.changes;
-        let damage = self.damaged.get(&slot).cloned().unwrap_or_default();
+        let damage = Damage { removed, ..self.damaged.get(&slot).cloned().unwrap_or_default() };
         syncing.open.insert(slot, Open { state, damage, left, changes });
     }
 
@@ -487,7 +501,9 @@ impl Storage {
     fn encode(&mut self, syncing: &mut Syncing, noted: &dyn Noted, slot: Slot, open: Open) {
         let Open { mut state, damage, .. } = open;
         // Damage that was found since the snapshot has asked for another checkpoint.
-        let damage = Damage { derived_end: noted.derived_end(slot), ..damage };
+        // A later `removed` is not true of these segments, unless a truncation has lowered it.
+        let removed = damage.removed.min(noted.removed(slot));
+        let damage = Damage { derived_end: noted.derived_end(slot), removed, ..damage };
         let damage = Some(damage).filter(|damage| *damage != Damage::default());
         match self.log(slot) {
             Some(log) if log.is_hidden && log.dropped.is_none() => {
@@ -675,6 +691,7 @@ impl Storage {
             Err(error) => return self.fail(FatalReason::CheckpointFailed { error }),
         }
         self.counts.checkpoints += 1;
+        self.checkpoints.completed = self.checkpoints.number;
         self.checkpoints.is_clean = self.checkpoints.is_last;
         self.checkpoints.is_needed = false;
         self.checkpoints.wanted = self.checkpoints.wanted.filter(|&wanted| wanted > self.checkpoints.number);

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::{RepairEvent, Storage, StorageEvent};
+use super::{Noted, RepairEvent, Storage, StorageEvent};
 use crate::ids::Offset;
 use crate::log::checkpoint::Damage;
 use crate::log::{Lsn, Slot};
@@ -48,7 +48,7 @@ impl Storage {
         self.scrubber.every = scrub_every;
     }
 
-    /// Returns what the log is known to lack. Its `derived_end` is kept by the log's owner, and not set here.
+    /// Returns what the log is known to lack. Its `derived_end` and `removed` are kept by the log's owner, and not set here.
     pub fn damage(&self, slot: Slot) -> Option<&Damage> {
         self.damaged.get(&slot)
     }
@@ -67,6 +67,25 @@ impl Storage {
     /// Returns how much of [`Storage::cleaned`] a crash cannot undo.
     pub(crate) fn cleaned_stored(&self, slot: Slot) -> Offset {
         self.live(slot).map_or(Offset::ZERO, |log| log.cleaned_stored)
+    }
+
+    /// Sets whether checkpoints may hold [`Damage::removed`], which releases before feature level 10 cannot read.
+    pub(crate) fn store_removed(&mut self, may: bool) {
+        self.checkpoints.omits_removed = !may;
+    }
+
+    /// Returns the log's [`Damage::removed`].
+    pub(super) fn removed_to_store(&self, noted: &dyn Noted, slot: Slot) -> Offset {
+        let log = self.live(slot).filter(|_| !self.checkpoints.omits_removed);
+        let is_needed = |removed: &Offset| log.is_some_and(|log| *removed > log.cleaned.max(log.start));
+        Some(noted.removed(slot)).filter(is_needed).unwrap_or_default()
+    }
+
+    /// Tells the log's owner of the [`Damage::removed`] that it was stored with.
+    pub(super) fn restore_removed(&mut self, slot: Slot, removed: Offset) {
+        if removed > Offset::ZERO {
+            self.events.push_back(StorageEvent::Repair(slot, RepairEvent::Removed(removed)));
+        }
     }
 
     /// Returns a value that changes whenever the log is truncated.

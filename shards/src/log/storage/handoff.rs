@@ -14,7 +14,7 @@ use super::log::{Log, Moved, Tidy};
 use super::{Noted, Stop, Storage, UnderWay};
 use crate::handoff::{Homes, Position};
 use crate::ids::{Offset, PartitionId, ShardId};
-use crate::log::checkpoint::{Encoder, LogState, Resume};
+use crate::log::checkpoint::{Damage, Encoder, LogState, Resume};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo};
 use crate::log::{FatalReason, Lsn, Slot};
 
@@ -269,6 +269,10 @@ impl Storage {
         noted.noted(slot, &mut state);
         let mut encoder = Encoder::new(to, since.journal, 0);
         encoder.log(&state);
+        let removed = self.removed_to_store(noted, slot);
+        if removed > Offset::ZERO {
+            encoder.damage(state.partition, &Damage { removed, ..Damage::default() });
+        }
         encoder.finish(Resume::From { file: FileNo(0), sequence: 0 }).concat().into()
     }
 

@@ -60,8 +60,11 @@ impl Storage {
                 continue;
             }
             marks::reach(Branch::ArrivalRestored);
-            match arrival.state.as_ref().and_then(|bytes| Checkpoint::parse(bytes).ok()?.logs.pop()) {
-                Some(state) => self.restore(state, Vec::new()),
+            let sealed = arrival.state.as_ref().and_then(|bytes| Checkpoint::parse_with_damage(bytes).ok());
+            let (state, mut lacks) =
+                sealed.map(|(mut one, lacks)| (one.logs.pop(), lacks)).unwrap_or_default();
+            match state {
+                Some(state) => self.restore_lacking(state, lacks.remove(&partition), Vec::new()),
                 None => missing.push_back(partition),
             }
             if let Some(log) = self.slot(partition).and_then(|slot| self.log_mut(slot)) {

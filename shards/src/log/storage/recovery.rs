@@ -245,8 +245,12 @@ impl Storage {
     }
 
     /// Creates a log from `state`, which comes from the checkpoint or from a scan of the segment files.
-    pub(super) fn restore(&mut self, mut state: LogState, holes: Vec<Hole>) {
+    pub(super) fn restore(&mut self, state: LogState, holes: Vec<Hole>) {
         let damage = self.recovery().and_then(|recovery| recovery.damaged.remove(&state.partition));
+        self.restore_lacking(state, damage, holes);
+    }
+
+    pub(super) fn restore_lacking(&mut self, mut state: LogState, damage: Option<Damage>, holes: Vec<Hole>) {
         if self.rebuild().is_some() {
             let since = self.arrived_at(state.partition).unwrap_or(Lsn::ZERO);
             (state.moved, state.noted) = (since, since);
@@ -288,6 +292,7 @@ impl Storage {
         let is_start_unknown = is_rebuilt && state.start < first;
         self.events.push_back(StorageEvent::Restored { slot, state: Box::new(state) });
         if let Some(mut damage) = damage {
+            self.restore_removed(slot, std::mem::take(&mut damage.removed));
             let underived = damage.derived_end.take().map(RepairEvent::Underived);
             self.events.extend(underived.map(|event| StorageEvent::Repair(slot, event)));
             // The holes behind the segments are found again in the journal.

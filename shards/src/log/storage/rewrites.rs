@@ -15,6 +15,7 @@ use crate::batch::BatchError;
 use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use crate::log::compaction::GENERATION_MAX;
 use crate::log::disk::{ASIDE, DiskEvent, FolderName, SegmentName};
+use crate::log::journal::Urgency;
 use crate::log::repair::{Next, Rewrite, Walk};
 use crate::log::segment::SegmentMeta;
 use crate::log::{Note, Slot};
@@ -61,14 +62,25 @@ impl Storage {
         let hole = self
             .damage(slot)
             .and_then(|damage| damage.holes.iter().find(|h| h.end > from || h.start >= from));
-        let (Some(hole), Some(log), true) = (hole, self.live(slot), self.may_rewrite()) else { return false };
-        let at = hole.start.max(from);
+        hole.cloned().is_some_and(|hole| self.begin_segment(slot, hole.start.max(from)..hole.end, true))
+    }
+
+    /// Begins to replace the segment with the offset `at` by supplied batches. Returns `false` if the log's files are busy.
+    pub(crate) fn begin_recopy(&mut self, slot: Slot, at: Offset) -> bool {
+        self.begin_segment(slot, at..Offset(u64::MAX), false)
+    }
+
+    /// Begins to write the first segment of `range`. `keeps` says whether the sound batches of the old one stay.
+    fn begin_segment(&mut self, slot: Slot, range: Range<Offset>, keeps: bool) -> bool {
+        let (Some(log), true) = (self.live(slot), self.may_rewrite()) else { return false };
+        let at = range.start;
         let index = log.segments.partition_point(|segment| segment.end <= at);
         let next = log.segments.get(index).copied();
         let job = match next.filter(|segment| segment.base <= at) {
-            Some(old) => Rewrite::of_segment(Walk::new(log.name(&old), old), log.start),
+            Some(old) if keeps => Rewrite::of_segment(Walk::new(log.name(&old), old), log.start),
+            Some(old) => Rewrite::of_copy(log.name(&old), old, log.start),
             None => {
-                let end = next.map_or(log.moved.end, |next| next.base).min(hole.end);
+                let end = next.map_or(log.moved.end, |next| next.base).min(range.end);
                 let name = SegmentName { partition: log.partition, base: at, generation: 1 };
                 Rewrite::of_gap(name, end, log.config.segment_bytes.into(), self.wall_ms())
             }
@@ -86,6 +98,22 @@ impl Storage {
             return false;
         }
         self.begin_rewrite(slot, job);
+        true
+    }
+
+    /// Keeps a recovery without a checkpoint from replaying the batches that recopied segments have replaced. Returns
+    /// `false` if that is not possible now.
+    ///
+    /// The journal gets a truncation of the whole log, which counts as applied to the segments. So it takes effect
+    /// only in a recovery from before the next checkpoint.
+    pub(crate) fn void_entries(&mut self, now: Instant, slot: Slot) -> bool {
+        let is_settled = |log: &&super::Log| log.first_unmoved().is_none() && log.work.is_none();
+        let Some(log) = self.live(slot).filter(is_settled) else { return false };
+        let (partition, note) = (log.partition, Note::Truncated { end: log.start });
+        let journal = self.journal.as_mut().expect("a log that is recopied runs");
+        let Ok(noted) = journal.note(now, partition, note, Urgency::Sync) else { return false };
+        let log = self.log_mut(slot).expect("it was just found");
+        (log.last, log.moved.lsn) = (noted.lsn, noted.lsn);
         true
     }
 
@@ -169,7 +197,8 @@ impl Storage {
             }
             Next::Wants(range) => {
                 rewriting.waits = Waits::ForBatches;
-                let log = self.live(slot);
+                let is_copy = rewriting.job.is_copy();
+                let log = self.live(slot).filter(|_| !is_copy);
                 let kept =
                     log.and_then(|log| log.tail.get(log.tail.partition_point(|b| b.next <= range.start)));
                 match kept.filter(|batch| batch.base <= range.start).map(|batch| batch.bytes.clone()) {
@@ -199,11 +228,12 @@ impl Storage {
 
     fn end_rewrite(&mut self, new: Option<SegmentMeta>) {
         let Rewriting { slot, job, .. } = *self.rewriting.take().expect("the caller saw it");
-        if let Some(new) = new.filter(|_| Some(job.name.partition) == self.partition(slot)) {
-            self.replace_segment(slot, job.walk.map(|walk| walk.name), new);
-        }
+        // The owner hears of the end before it hears that the log is whole, and forgets its repair.
         let ended = RepairEvent::Ended { range: job.range, is_done: new.is_some() };
         self.events.push_back(StorageEvent::Repair(slot, ended));
+        if let Some(new) = new.filter(|_| Some(job.name.partition) == self.partition(slot)) {
+            self.replace_segment(slot, job.replaces, new);
+        }
         self.resume_held();
         self.compact_soon(slot);
     }

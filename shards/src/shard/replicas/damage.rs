@@ -1,11 +1,14 @@
 //! What damage means for a replica and for the operations on it.
 
+use std::ops::Range;
+
 use super::Replicas;
 use crate::ids::Offset;
 use crate::log::storage::ReadFault;
 use crate::log::{Mark, Slot};
 use crate::mail::PartitionError;
 use crate::partition::Partition;
+use crate::partition::trust::{Transition, Trust};
 use crate::stream::Standing;
 
 impl Replicas {
@@ -14,20 +17,66 @@ impl Replicas {
         let standing = self.partitions[slot].standing();
         let damage = self.storage.damage(slot);
         let has_holes = damage.is_some_and(|damage| damage.hole_from(Offset::ZERO).is_some());
-        let is_suspect = damage.is_some_and(|damage| damage.is_tail_suspect);
         // While this replica takes records from others, no tombstone that they need may go.
         let is_whole = !standing.is_blind && damage.is_none_or(|damage| damage.holes.is_empty());
         let cleaned = if is_whole { self.storage.cleaned_stored(slot) } else { Offset::ZERO };
-        let is_beyond_repair = self.beyond_repair.contains(&slot);
-        Standing { cleaned, is_suspect, has_holes, is_beyond_repair, ..standing }
+        let is_suspect = standing.is_suspect || damage.is_some_and(|damage| damage.is_tail_suspect);
+        Standing {
+            cleaned,
+            is_suspect,
+            has_holes,
+            is_stale: self.has_lost_tombstones(slot, Offset::ZERO),
+            ..standing
+        }
     }
 
-    /// Whether a hole may have held tombstones that this log has not applied, and that logs which have removed them below
-    /// `removed` cannot supply (rule R40).
+    pub fn holes(&self, slot: Slot) -> &[Range<Offset>] {
+        self.storage.damage(slot).map_or(&[], |damage| &damage.holes)
+    }
+
+    /// Whether a hole may have held tombstones that this log has not applied, and that no other log can supply (rule R40).
+    /// Others may have removed them below `removed`, besides what the replica knows of.
     pub fn has_lost_tombstones(&self, slot: Slot, removed: Offset) -> bool {
-        let (start, cleaned) = (self.partitions[slot].log_start(), self.storage.cleaned(slot));
-        let mut holes = self.storage.damage(slot).into_iter().flat_map(|damage| &damage.holes);
-        holes.any(|hole| start < hole.start && hole.start.max(cleaned) < hole.end.min(removed))
+        let mut removal = self.partitions[slot].removal;
+        removal.on_removed(removed);
+        removal.has_lost_tombstones(
+            self.partitions[slot].log_start(),
+            self.storage.cleaned(slot),
+            self.holes(slot),
+        )
+    }
+
+    /// Whether the replica knows of committed records from `from` on, and can read one of them.
+    pub fn has_committed_from(&self, slot: Slot, from: Offset) -> bool {
+        let partition = &self.partitions[slot];
+        let (from, end) = (from.max(partition.log_start()), partition.high_watermark());
+        from < end && !self.holes(slot).iter().any(|hole| hole.start <= from && end <= hole.end)
+    }
+
+    /// Changes the replica's trust, and has the next checkpoint say whether it is suspect.
+    pub fn change_trust(&mut self, slot: Slot, transition: Transition) {
+        let trust = &mut self.partitions[slot].trust;
+        let before = std::mem::replace(trust, trust.after(transition));
+        let after = *trust;
+        if before != after {
+            self.storage.suspect_tail(slot, after.is_suspect());
+        }
+    }
+
+    pub fn begin_relinquishing(&mut self, slot: Slot) {
+        let checkpoint = self.storage.checkpoint_soon();
+        self.change_trust(slot, Transition::Relinquishes(checkpoint));
+    }
+
+    /// Lowers the replica's trust if its storage has found that it may lack records behind its end.
+    pub fn heed_suspicion(&mut self, slot: Slot) {
+        if self.storage.damage(slot).is_some_and(|damage| damage.is_tail_suspect) {
+            match self.partitions[slot].trust {
+                Trust::Unproven => self.change_trust(slot, Transition::Damaged),
+                trust if trust.is_proven() => self.begin_relinquishing(slot),
+                _ => {}
+            }
+        }
     }
 
     /// Returns the replica that recovery is restoring, which it creates if the checkpoint had none.
@@ -51,10 +100,14 @@ impl Replicas {
         if partition.is_leader() {
             return None;
         }
-        if !self.unrepairable.contains(&slot) {
+        if !partition.prognosis.is_unrepairable {
             return partition.derived_end().map(|_| PartitionError::NotLeader);
         }
         Some(self.loss(slot))
+    }
+
+    pub fn is_unrepairable(&self, slot: Slot) -> bool {
+        self.partitions.get(slot).is_some_and(|partition| partition.prognosis.is_unrepairable)
     }
 
     /// Returns the error that names the first records that an unrepairable replica lacks.
@@ -69,7 +122,7 @@ impl Replicas {
     pub(super) fn read_error(&self, slot: Slot, fault: &ReadFault) -> PartitionError {
         match *fault {
             ReadFault::Gone => PartitionError::NotOwned,
-            ReadFault::Hole { from, to } if self.unrepairable.contains(&slot) => {
+            ReadFault::Hole { from, to } if self.is_unrepairable(slot) => {
                 PartitionError::Damaged { from, to: Some(to) }
             }
             _ => PartitionError::StorageFailed,

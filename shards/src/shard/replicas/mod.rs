@@ -22,7 +22,7 @@ mod tier;
 mod tracer;
 mod transactions;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
@@ -122,10 +122,6 @@ pub struct Replicas {
     pub mail: VecDeque<(ShardId, ShardMail)>,
     /// Reads that a repair asked for and that have ended.
     pub repair_reads: VecDeque<(Slot, RepairRead, Result<Vec<Bytes>, ReadFault>)>,
-    /// The replicas that lack records which no other replica has.
-    pub unrepairable: BTreeSet<Slot>,
-    /// See [`Standing::is_beyond_repair`](crate::stream::Standing::is_beyond_repair).
-    pub beyond_repair: BTreeSet<Slot>,
     pub stats: ShardStats,
     pub tracer: tracer::Tracer,
 }
@@ -163,8 +159,6 @@ impl Replicas {
             answers: VecDeque::new(),
             mail: VecDeque::new(),
             repair_reads: VecDeque::new(),
-            unrepairable: BTreeSet::new(),
-            beyond_repair: BTreeSet::new(),
             tracer: tracer::Tracer::default(),
             stats: ShardStats {
                 append_latency: histogram(),
@@ -343,8 +337,6 @@ impl Replicas {
         self.timers.cancel(Timer::Waiters(slot));
         self.timers.cancel(Timer::Producers(slot));
         self.partitions.remove(slot);
-        self.unrepairable.remove(&slot);
-        self.beyond_repair.remove(&slot);
         self.finish_deletions();
         // This is refused only if the shard's log has failed. In that
         // case the next start finds an unassigned log and removes it.

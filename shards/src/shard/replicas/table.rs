@@ -169,4 +169,8 @@ impl Noted for Partitions {
     fn derived_end(&self, slot: Slot) -> Option<Offset> {
         self.get(slot)?.derived_end()
     }
+
+    fn removed(&self, slot: Slot) -> Offset {
+        self.get(slot).map_or(Offset::ZERO, |partition| partition.removal.applied)
+    }
 }

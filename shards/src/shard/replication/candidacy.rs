@@ -9,13 +9,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::bursts::Kind;
+use super::veto::{Appeal, VETO_WAIT};
 use super::{Replication, Timer};
 use crate::ids::{ConnId, Map, NodeId, Offset, PartitionId, RegistrationEpoch};
 use crate::log::Slot;
 use crate::mail::Assignment;
+use crate::marks::{self, Branch};
 use crate::partition::election::{self, Patience, Verdict, Voter};
+use crate::partition::trust::{Transition, Trust};
 use crate::quorum::Quorum;
-use crate::repair::{Elected, Handover};
+use crate::repair::{Elected, Handover, Reason, Veto};
 use crate::shard::replicas::Replicas;
 use crate::stream::{Handle, Refusal, Standing, Subscribe};
 use crate::time::Instant;
@@ -31,6 +34,7 @@ pub(super) struct Candidacies {
     /// The terms for the assignments that are about to arrive.
     pub elected: Map<PartitionId, Elected>,
     pub quorums: Map<PartitionId, Quorum>,
+    pub vetoes: Map<PartitionId, Veto>,
     /// The assignments that name this node as leader, of candidates and of leaders that compare.
     pub leads: Map<Slot, Assignment>,
     pub all: BTreeMap<Slot, Candidate>,
@@ -48,6 +52,7 @@ pub(super) struct Candidate {
     /// candidate does not lead.
     handover: Option<Handover>,
     pub tail: Tail,
+    appeal: Option<Appeal>,
 }
 
 /// A candidate's progress in copying the end of a better log.
@@ -89,6 +94,7 @@ impl Candidate {
             is_best: false,
             handover: None,
             tail: Tail::default(),
+            appeal: None,
         }
     }
 }
@@ -123,11 +129,17 @@ impl Replication {
                 .quorum
                 .as_ref()
                 .is_some_and(|quorum| quorum.answers_needed(assignment.isr.len()) > 1);
+        let appeal = match partition.veto {
+            Some(Veto::Raised(by)) if !leads && partition.trust != Trust::LossAccepted => {
+                Some(Appeal { by, added_from: partition.epoch_start() })
+            }
+            _ => None,
+        };
         // A node that starts leaves every ISR. It returns by catching up, or alone by being elected.
         if assignment.isr.contains(&node)
             && (!is_elected || assignment.isr.len() > 1 || assignment.leader_epoch.0 == 0)
         {
-            prove(replicas, slot);
+            replicas.change_trust(slot, Transition::InSync);
         }
         let before = self.candidacies.leads.get(&slot).map(|before| before.leader_epoch);
         if !is_elected || before != Some(assignment.leader_epoch) {
@@ -136,23 +148,21 @@ impl Replication {
         if !is_elected || self.peers.is_empty() {
             return false;
         }
-        let own = replicas.standing(slot);
-        if must_ask && !self.candidacies.all.contains_key(&slot) {
-            self.stand(slot, assignment.partition);
-        }
+        let (own, partition) = (replicas.standing(slot), &replicas.partitions[slot]);
         // A lead is passed on by a command that all nodes must know.
-        let can_compare = replicas.partitions[slot].compares && self.peers.values().all(|peer| peer.repairs);
-        let begins = !leads && (own.is_blind || own.is_suspect || (can_compare && !own.is_proven));
+        let can_compare = partition.compares && self.peers.values().all(|peer| peer.repairs);
+        let is_doubted = !leads && (own.is_suspect || (can_compare && !own.is_proven));
+        // It has won already, and may only wait to continue the bucket's history.
+        let has_won = partition.veto == Some(Veto::Upheld)
+            || self.uncontinued.get(&slot).is_some_and(|won| won.leader_epoch == assignment.leader_epoch);
+        let begins = (!leads && own.is_blind) || (!has_won && (must_ask || is_doubted || appeal.is_some()));
         if begins && !self.candidacies.all.contains_key(&slot) {
-            self.stand(slot, assignment.partition);
+            self.stand(slot, assignment.partition, appeal);
         }
         let candidate = self.candidacies.all.get_mut(&slot);
         let stands = candidate.is_some();
-        match candidate {
-            Some(candidate) => {
-                candidate.handover.take_if(|handover| handover.partition_epoch < assignment.partition_epoch);
-            }
-            None => prove(replicas, slot),
+        if let Some(candidate) = candidate {
+            candidate.handover.take_if(|handover| handover.partition_epoch < assignment.partition_epoch);
         }
         if stands || assignment.replicas.len() > 1 {
             self.candidacies.leads.insert(slot, assignment.clone());
@@ -162,16 +172,18 @@ impl Replication {
         stands
     }
 
-    fn stand(&mut self, slot: Slot, partition: PartitionId) {
+    fn stand(&mut self, slot: Slot, partition: PartitionId, appeal: Option<Appeal>) {
+        marks::reach(Branch::CandidateStands);
         let elected = self.candidacies.elected.remove(&partition);
         let (elr, wait) = elected.map_or((Vec::new(), Duration::ZERO), |elected| (elected.elr, elected.wait));
-        self.candidacies.all.insert(slot, Candidate::new(elr, self.now + wait));
+        let wait = if appeal.is_some() { VETO_WAIT } else { wait };
+        self.candidacies.all.insert(slot, Candidate { appeal, ..Candidate::new(elr, self.now + wait) });
     }
 
     /// Forgets that the replica was elected.
     pub(super) fn withdraw(&mut self, replicas: &mut Replicas, slot: Slot) {
         self.candidacies.leads.remove(&slot);
-        replicas.unrepairable.remove(&slot);
+        replicas.partitions.get_mut(slot).into_iter().for_each(|p| p.prognosis.is_unrepairable = false);
         self.timers.cancel(Timer::Candidate(slot));
         for answer in self.candidacies.all.remove(&slot).into_iter().flat_map(|candidate| candidate.answers) {
             self.refuse(answer.conn, answer.asked.handle, Refusal::NotLeader);
@@ -207,6 +219,7 @@ impl Replication {
             if !is_better || has_added || !self.may_succeed(answer.node) {
                 return false;
             }
+            marks::reach(Branch::LeaderStepsBack);
             let offline = Assignment { leader: None, ..assignment.clone() };
             self.take_role(replicas, slot, &offline);
             self.candidacies.all.insert(slot, Candidate::new(Vec::new(), self.now));
@@ -250,7 +263,8 @@ impl Replication {
         {
             return false;
         }
-        replicas.beyond_repair.insert(slot);
+        marks::reach(Branch::CandidateGivesWay);
+        replicas.partitions[slot].prognosis.is_beyond_repair = true;
         self.decide(replicas, slot);
         self.candidacies.all.get(&slot).is_some_and(|candidate| candidate.handover.is_some())
     }
@@ -264,7 +278,7 @@ impl Replication {
         let others = self.candidacies.others(slot).map(|node| Voter {
             node,
             is_eligible: assignment.isr.contains(&node) || elr.contains(&node),
-            is_running: self.nodes.get(&node).is_some_and(|status| status.eligible),
+            is_running: self.is_running(node),
             may_lead: self.may_succeed(node),
             standing: candidate.answers.iter().find(|answer| answer.node == node).map(Answer::position),
         });
@@ -304,7 +318,22 @@ impl Replication {
         if patience == Patience::Waiting {
             self.timers.set(Timer::Candidate(slot), candidate.overdue_at);
         }
+        let appeal = candidate.appeal;
         let voters = self.voters(replicas, slot);
+        if let Some(appeal) = appeal {
+            if patience == Patience::Waiting && !self.has_heard_appeal(slot, appeal) {
+                return;
+            }
+            if let Some(answer) = self.upholder(replicas, slot, appeal) {
+                marks::reach(Branch::VetoUpheld);
+                return self.pass_lead(replicas, slot, answer, Reason::VetoUpheld);
+            }
+            marks::reach(Branch::VetoOverruled);
+            // What the other history has deleted or compacted says nothing about this one.
+            if appeal.added_from.is_some() {
+                return self.win(replicas, slot, &voters[..1]);
+            }
+        }
         let verdict = self.verdict(replicas, slot, &voters, patience);
         tracing::debug!("{}: {verdict:?} of {voters:?}", replicas.named(replicas.partitions[slot].id));
         let candidate = self.candidacies.all.get_mut(&slot).expect("it was just found");
@@ -320,23 +349,27 @@ impl Replication {
                 if copies && self.copy_tail(replicas, slot, answer) {
                     return;
                 }
-                let Assignment { partition, leader_epoch, partition_epoch, .. } =
-                    self.candidacies.leads[&slot];
-                let handover =
-                    Handover::new(partition, (leader_epoch, partition_epoch), (node, answer.registration));
-                self.candidacies.all.get_mut(&slot).expect("it stands").handover = Some(handover);
                 // Otherwise a successor that is suspect too would wait for the operator again.
                 if patience == Patience::Ended {
-                    replicas.storage.suspect_tail(slot, false);
+                    replicas.change_trust(slot, Transition::Excused);
                 }
-                let (name, end) = (replicas.named(partition), replicas.partitions[slot].log_end());
-                self.log_event(Kind::Compared, format_args!(
-                    "{name}: passing the lead to node {node}, whose log ends at {} and is better than this one, which \
-                     ends at {end}", answer.asked.offset
-                ));
-                self.hand_over(slot, handover);
+                marks::reach(Branch::CandidatePassesLead);
+                self.pass_lead(replicas, slot, answer, Reason::Successor);
             }
         }
+    }
+
+    fn pass_lead(&mut self, replicas: &Replicas, slot: Slot, to: Answer, reason: Reason) {
+        let Assignment { partition, leader_epoch, partition_epoch, .. } = self.candidacies.leads[&slot];
+        let request = Handover::new(partition, (leader_epoch, partition_epoch), (to.node, to.registration));
+        let handover = Handover { reason, ..request };
+        self.candidacies.all.get_mut(&slot).expect("it stands").handover = Some(handover);
+        let (name, end) = (replicas.named(partition), replicas.partitions[slot].log_end());
+        self.log_event(Kind::Compared, format_args!(
+            "{name}: passing the lead to node {}, whose log ends at {} and is better than this one, which ends at {end}",
+            to.node, to.asked.offset
+        ));
+        self.hand_over(slot, handover);
     }
 
     fn hand_over(&mut self, slot: Slot, handover: Handover) {
@@ -353,14 +386,16 @@ impl Replication {
         if start > partition.log_start() && !replicas.delete_like_others(slot, start) {
             tracing::warn!(partition = %replicas.partitions[slot].id, "the journal has no room to repeat a deletion");
         }
-        // A restart forgets which tombstones the log lacks because it was copied from a compacted one.
+        // The checkpoint that said which tombstones the log lacks may be lost.
         let cleaned =
             voters.iter().filter_map(|voter| Some(voter.standing?.cleaned)).fold(Offset::ZERO, Offset::max);
-        if replicas.has_lost_tombstones(slot, cleaned) && replicas.beyond_repair.insert(slot) {
+        if replicas.has_lost_tombstones(slot, cleaned)
+            && !std::mem::replace(&mut replicas.partitions[slot].prognosis.is_beyond_repair, true)
+        {
             return self.decide(replicas, slot);
         }
         let partition = &mut replicas.partitions[slot];
-        partition.removal.on_removed_elsewhere(cleaned.min(partition.log_end()), false);
+        partition.removal.on_removed(cleaned.min(partition.log_end()));
         if partition.derived_end().is_some() {
             return self.wake_repair(replicas, slot);
         }
@@ -370,13 +405,17 @@ impl Replication {
         self.timers.cancel(Timer::Candidate(slot));
         let assignment = self.candidacies.leads[&slot].clone();
         if voters.len() > 1 && !is_confirmed {
+            marks::reach(Branch::CandidateLeadsUnconfirmed);
             let name = replicas.named(assignment.partition);
             self.log_event(Kind::Uncompared, format_args!(
                 "{name}: leading although too few replicas have confirmed this log; what it may lack is lost"
             ));
         }
-        replicas.unrepairable.remove(&slot);
-        prove(replicas, slot);
+        replicas.partitions[slot].prognosis.is_unrepairable = false;
+        replicas.change_trust(
+            slot,
+            if candidate.accepts_loss { Transition::WonByOperator } else { Transition::Won },
+        );
         self.take_role(replicas, slot, &assignment);
         for answer in candidate.answers {
             if let Err(error) = self.on_subscribe(replicas, answer.conn, &answer.asked, answer.standing) {
@@ -401,6 +440,7 @@ impl Replication {
         {
             return false;
         }
+        marks::reach(Branch::UncommittedHoleTruncated);
         let name = replicas.named(assignment.partition);
         tracing::warn!(
             "{name}: truncating from {end} to {hole}, where this log is damaged; none of that was committed"
@@ -422,18 +462,13 @@ impl Replication {
             return;
         }
         let successor = self.standings(slot).find(|(of, log)| {
-            assignment.isr.contains(&of.node) && !log.has_holes && !log.is_blind && self.may_succeed(of.node)
+            assignment.isr.contains(&of.node) && log.is_whole() && self.may_succeed(of.node)
         });
         if let Some(to) = successor.and_then(|(of, _)| Some((of.node, self.streams.get(&of.conn)?.epoch))) {
+            marks::reach(Branch::LeaderResigns);
             let epochs = (assignment.leader_epoch, assignment.partition_epoch);
             self.handovers.push(Handover::new(assignment.partition, epochs, to));
         }
         self.timers.set(Timer::Resign(slot), self.now + RESIGN_AFTER);
     }
-}
-
-/// Notes that the replica has all committed records (rule R33).
-fn prove(replicas: &mut Replicas, slot: Slot) {
-    replicas.partitions[slot].is_proven = true;
-    replicas.storage.suspect_tail(slot, false);
 }

@@ -20,8 +20,11 @@ pub(in crate::shard) struct Role {
 impl Replication {
     /// Returns why the replica cannot leave the shard now.
     pub fn obstacle(&self, replicas: &Replicas, slot: Slot) -> Option<&'static str> {
-        if self.is_in_repair(slot) || replicas.partitions[slot].derived_end().is_some() {
+        let partition = &replicas.partitions[slot];
+        if self.is_in_repair(slot) || partition.derived_end().is_some() || partition.trust.is_suspect() {
             Some("it is being repaired")
+        } else if self.is_storing_removal(replicas, slot) {
+            Some("it waits for a checkpoint")
         } else if self.candidacies.all.contains_key(&slot) {
             Some("it is comparing its log with the other replicas")
         } else {
@@ -47,6 +50,7 @@ impl Replication {
         self.frozen = None;
         self.candidacies.leads.remove(&slot);
         self.forget_repair(slot);
+        self.following.storing.remove(&slot);
         self.dismiss(slot, Refusal::Moved { shard: to });
     }
 

@@ -210,9 +210,8 @@ impl Replication {
         match (message, out.subs.get_mut(&handle)) {
             (Repair::Standing(standing), Some(sub)) => {
                 sub.standing = Some(standing);
-                let (slot, node) = (sub.slot, self.streams[&conn].node);
+                let slot = sub.slot;
                 self.agree_on_removal(replicas, slot);
-                self.let_start_anew(replicas, slot, Subscriber { node, conn, handle });
                 self.reconsider(replicas, slot);
                 self.wake_repair(replicas, slot);
             }
@@ -297,6 +296,9 @@ impl Replication {
         match partition.follow(node, registration, asked) {
             Followed::Accepted { epoch } => {
                 let ends = partition.read_ends();
+                // Such a follower takes no records until it has recopied its log, and then subscribes again (rule R57).
+                let recopies =
+                    standing.is_some_and(|log| log.is_stale && log.log_end < partition.removal.removed);
                 let before =
                     self.subscribers.get(&slot).into_iter().flatten().find(|s| s.node == node).copied();
                 if let Some(before) = before {
@@ -310,7 +312,7 @@ impl Replication {
                     epoch,
                     next,
                     told: ends,
-                    is_busy: false,
+                    is_busy: recopies,
                     under_way: (0, next),
                     urgency: CatchUpUrgency::default(),
                     standing,

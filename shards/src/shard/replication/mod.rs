@@ -16,12 +16,14 @@ mod following;
 mod handoff;
 mod in_sync;
 mod leading;
+mod relinquish;
 mod repair;
 mod roles;
 mod stalls;
 mod tail;
 mod terms;
 mod urgency;
+mod veto;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -228,6 +230,20 @@ impl Replication {
         let stream = self.streams.get_mut(&conn).filter(|stream| !stream.closing)?;
         self.active.insert(conn);
         Some(&mut stream.encoder)
+    }
+
+    /// Whether the node at the other end of a stream is one of which `can` is true.
+    fn peer_can(&self, conn: ConnId, can: impl FnOnce(&Peer) -> bool) -> bool {
+        // The node may have been downgraded since the registration that this shard knows.
+        self.streams.get(&conn).is_some_and(|stream| {
+            self.nodes.get(&stream.node).is_some_and(|known| known.epoch == stream.epoch)
+                && self.peers.get(&stream.node).is_some_and(can)
+        })
+    }
+
+    /// Whether `node` is neither fenced nor stopping.
+    fn is_running(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|status| status.eligible)
     }
 
     /// Returns all streams in a fixed order, so that a simulation can be repeated exactly.

@@ -4,13 +4,13 @@ use super::bursts::Kind;
 use super::terms::JOIN_AGAIN;
 use super::{Replication, Timer};
 use crate::front::Throttles;
-use crate::ids::PartitionId;
+use crate::ids::{LeaderEpoch, PartitionId};
 use crate::log::Slot;
 use crate::mail::Assignment;
 use crate::partition::Assigned;
+use crate::partition::trust::Transition;
 use crate::shard::replicas::Replicas;
 use crate::stream::Refusal;
-use crate::tier::Tiered;
 
 impl Replication {
     /// Replaces the replication throttles. A change cancels the pauses that the old throttles imposed on followers.
@@ -34,6 +34,7 @@ impl Replication {
         }
         self.candidacies.elected.clear();
         self.candidacies.quorums.clear();
+        self.candidacies.vetoes.clear();
     }
 
     fn assign(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
@@ -44,6 +45,8 @@ impl Replication {
         }
         partition.compares = self.all_repair(&assignment.replicas);
         partition.quorum = self.candidacies.quorums.remove(&assignment.partition);
+        partition.veto = self.candidacies.vetoes.remove(&assignment.partition);
+        replicas.heed_suspicion(slot);
         replicas.learn_history(slot);
         if self.stands(replicas, slot, assignment) {
             self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
@@ -53,26 +56,28 @@ impl Replication {
         }
     }
 
-    /// Makes the log of a new leader continue the partition's history (rule R55). Returns `false` if the journal has no
-    /// room for that.
-    fn continue_history(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
+    /// Makes the log of a new leader in `epoch` continue the partition's history (rule R55). Returns `false` if it must try
+    /// again.
+    fn continue_history(&mut self, replicas: &mut Replicas, slot: Slot, epoch: LeaderEpoch) -> bool {
         let partition = &replicas.partitions[slot];
-        let log = partition.log_start()..partition.log_end();
-        let is_continued =
-            |tiered: &&Tiered| tiered.is_continued_by(log.clone(), |at| partition.epoch_of(at));
-        let Some(&Tiered { end, .. }) = partition.tiered.as_deref().filter(|tiered| !is_continued(tiered))
-        else {
-            return true;
-        };
+        let Some(end) = partition.history_end_if_apart() else { return true };
+        let (id, log) = (partition.id, partition.log_start()..partition.log_end());
+        let is_emptied = log.end <= end
+            || (self.relinquish(replicas, slot)
+                && self.may_truncate(replicas, slot, end, epoch)
+                && self.cut(replicas, slot, log.start));
+        if !is_emptied || !self.begin_anew(replicas, slot, end) {
+            return false;
+        }
         self.log_event(
             Kind::Emptied,
             format_args!(
                 "{}: restarting the log at {end}, where the records in the bucket end; it ended at {}",
-                replicas.named(partition.id),
+                replicas.named(id),
                 log.end
             ),
         );
-        (log.end <= end || self.cut(replicas, slot, log.start)) && self.begin_anew(replicas, slot, end)
+        true
     }
 
     pub(super) fn continue_again(&mut self, replicas: &mut Replicas, slot: Slot) {
@@ -85,7 +90,9 @@ impl Replication {
 
     pub(super) fn take_role(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
         self.uncontinued.remove(&slot);
-        if replicas.partitions[slot].would_lead_anew(assignment) && !self.continue_history(replicas, slot) {
+        if replicas.partitions[slot].would_lead_anew(assignment)
+            && !self.continue_history(replicas, slot, assignment.leader_epoch)
+        {
             self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
             self.uncontinued.insert(slot, assignment.clone());
             return self.timers.set(Timer::Continue(slot), self.now + JOIN_AGAIN);
@@ -97,6 +104,7 @@ impl Replication {
                 self.begin_to_lead(replicas, slot);
             }
             Assigned::LeadingAnew => {
+                replicas.change_trust(slot, Transition::Won);
                 self.unfollow(slot);
                 replicas.refuse_waiters(slot);
                 self.dismiss(slot, Refusal::FencedEpoch);
@@ -106,6 +114,7 @@ impl Replication {
             // The durability setting may have changed, and with it the end of the log that counts as acknowledged.
             Assigned::Following => replicas.progressed.push(slot),
             Assigned::FollowingAnew => {
+                replicas.change_trust(slot, Transition::Follows);
                 self.end_role(replicas, slot);
                 self.follow(replicas, slot);
             }
@@ -153,6 +162,7 @@ impl Replication {
         self.end_role(replicas, slot);
         self.withdraw(replicas, slot);
         self.forget_repair(slot);
+        self.following.storing.remove(&slot);
         replicas.remove(slot);
     }
 }

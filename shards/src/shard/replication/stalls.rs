@@ -104,11 +104,7 @@ impl Replication {
 
     /// Whether the other end of a stream knows the messages that came with feature level 7.
     pub(super) fn is_of_level_7(&self, conn: ConnId) -> bool {
-        // The node may have been downgraded since the registration that this shard knows.
-        self.streams.get(&conn).is_some_and(|stream| {
-            self.nodes.get(&stream.node).is_some_and(|known| known.epoch == stream.epoch)
-                && self.peers.get(&stream.node).is_some_and(|peer| peer.reports_stalls)
-        })
+        self.peer_can(conn, |peer| peer.reports_stalls)
     }
 
     /// Asks a follower that has flushed more to take the lead, and sends the producers away. The leader takes records
@@ -121,7 +117,7 @@ impl Replication {
         let Some(in_sync) = replicas.partitions[slot].in_sync() else { return };
         let successor = in_sync.flushed_further().find_map(|node| {
             let (follower, log) = self.standings(slot).find(|(follower, _)| follower.node == node)?;
-            let is_fit = self.may_succeed(node) && !self.is_stalled(node) && !log.has_holes && !log.is_blind;
+            let is_fit = self.may_succeed(node) && !self.is_stalled(node) && log.is_whole();
             Some(follower).filter(|_| is_fit && self.is_of_level_7(follower.conn))
         });
         let Some(successor) = successor else { return };

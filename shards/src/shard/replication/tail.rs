@@ -10,6 +10,7 @@ use super::{Replication, Timer};
 use crate::ids::{ConnId, LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::mail::EpochEnd;
+use crate::marks::{self, Branch};
 use crate::partition::follower::Truncation;
 use crate::shard::replicas::Replicas;
 use crate::stream::{Handle, Refusal, Repair, Supply, Want};
@@ -21,8 +22,7 @@ impl Replication {
     /// Asks for the records that follow this log in that of `best`. Returns `false` if `best` should get the lead instead.
     pub(super) fn copy_tail(&mut self, replicas: &Replicas, slot: Slot, best: Answer) -> bool {
         let (own, source) = (replicas.standing(slot), (best.conn, best.asked.handle));
-        let can_lead =
-            self.may_succeed(best.node) && self.nodes.get(&best.node).is_some_and(|status| status.eligible);
+        let can_lead = self.may_succeed(best.node) && self.is_running(best.node);
         let candidate = self.candidacies.all.get_mut(&slot).expect("it stands");
         let tail = &mut candidate.tail;
         let gives_up_at = *tail.gives_up_at.get_or_insert(self.now + COPY_TIME_MAX);
@@ -60,7 +60,7 @@ impl Replication {
     ) {
         let partition = &replicas.partitions[slot];
         let (log_start, end) = (partition.log_start(), partition.log_end());
-        // A log that ends before removed tombstones has to start anew, which only a follower does (rule R40).
+        // A log that ends before removed tombstones has to be recopied, which only a follower does (rule R40).
         let first = log_start.max(partition.removal.removed);
         let message = match last_epoch.map(|epoch| (epoch, partition.end_of_epoch(epoch))) {
             Some((epoch, Some(known))) if known.epoch < epoch || known.end < from => Repair::Diverges(known),
@@ -98,6 +98,9 @@ impl Replication {
             rest = &rest[len..];
         }
         let has_grown = replicas.partitions[slot].log_end() > before;
+        if has_grown {
+            marks::reach(Branch::CandidateCopiesTail);
+        }
         self.on_copied(replicas, slot, has_grown);
     }
 
@@ -109,7 +112,10 @@ impl Replication {
             Truncation::Cut { end } => uncommitted.contains(&end) && self.cut(replicas, slot, end),
             Truncation::Anew { .. } => false,
         };
-        self.counters.truncations += u64::from(is_cut);
+        if is_cut {
+            marks::reach(Branch::CandidateTruncates);
+            self.counters.truncations += 1;
+        }
         self.on_copied(replicas, slot, is_cut);
     }
 

@@ -8,6 +8,7 @@ use crate::ids::{NodeId, Offset};
 use crate::log::Slot;
 use crate::log::journal::Marker;
 use crate::mail::Durability;
+use crate::marks::{self, Branch};
 use crate::shard::replicas::Replicas;
 use crate::stream::{Repair, Terms};
 
@@ -72,26 +73,10 @@ impl Replication {
         let removable = self.standings(slot).map(|(_, standing)| standing.cleaned).fold(own, Offset::min);
         let removal = &mut replicas.partitions[slot].removal;
         if removable > removal.removable {
+            marks::reach(Branch::RemovalAdvances);
             (removal.removable, removal.removed) = (removable, removal.removed.max(removable));
             replicas.storage.on_removable(slot);
             self.tell_all_terms(replicas, slot);
-        }
-    }
-
-    /// Lets a damaged follower start anew, if it is its turn (rule R40). Its log may hold the last copy of what the leader
-    /// lacks, perhaps without knowing it. So another follower must have all that is committed.
-    pub(super) fn let_start_anew(&mut self, replicas: &Replicas, slot: Slot, to: Subscriber) {
-        let (own, all) =
-            (replicas.standing(slot), replicas.partitions[slot].in_sync().map_or(0, |of| of.replicas()));
-        let damaged = self.standings(slot).filter(|(_, log)| log.has_holes).map(|(of, _)| of.node);
-        let has_copy = all < 3
-            || self.standings(slot).any(|(of, log)| of.node != to.node && log.log_end >= own.high_watermark);
-        let is_its_turn = damaged.min() == Some(to.node) && !own.has_holes && has_copy;
-        if is_its_turn
-            && self.is_of_level_7(to.conn)
-            && let Some(encoder) = self.say(to.conn)
-        {
-            encoder.repair(to.handle, Repair::StartAnew);
         }
     }
 

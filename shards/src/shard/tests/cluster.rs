@@ -51,6 +51,8 @@ pub(super) struct Cluster {
     pub handovers: Vec<Handover>,
     /// Nodes that start as a release that repairs. The others must get none of its messages.
     pub repairing: BTreeSet<NodeId>,
+    /// Nodes that the others take for a release that repairs and knows no veto.
+    pub before_level_10: BTreeSet<NodeId>,
     pub scrub_every: Option<Duration>,
     /// The unflushed bytes from which nodes that start slow producers down.
     pub backlog_bytes_max: usize,
@@ -84,6 +86,7 @@ impl Cluster {
             isr_proposals: vec![],
             handovers: vec![],
             repairing: BTreeSet::new(),
+            before_level_10: BTreeSet::new(),
             scrub_every: None,
             backlog_bytes_max: 64 << 20,
             killed: Instant::from_nanos(1),
@@ -250,7 +253,7 @@ impl Cluster {
         }
     }
 
-    fn step(&mut self) -> bool {
+    pub fn step(&mut self) -> bool {
         let mut any = false;
         for at in self.ats() {
             if !self.slow_disks.contains(&at.0) && !self.rigs[&at].slow.is_empty() {
@@ -398,6 +401,12 @@ impl Cluster {
 
     /// Sets the clock to `now`, and fires the timers that are due.
     pub fn at(&mut self, now: Instant) {
+        self.set_clock(now);
+        self.run();
+    }
+
+    /// Like [`Self::at`], but carries out nothing.
+    pub fn set_clock(&mut self, now: Instant) {
         for at in self.ats() {
             let rig = self.rigs.get_mut(&at).unwrap();
             rig.now = now;
@@ -405,7 +414,6 @@ impl Cluster {
                 rig.handle(Input::Timeout);
             }
         }
-        self.run();
     }
 
     /// Lets 2 s pass, so that retries and delayed messages happen.

@@ -7,7 +7,7 @@ use super::*;
 use crate::repair::RepairState;
 
 /// Returns a cluster that is down, with A and B in the ELR. A has lost the last four of ten records, and cannot tell.
-fn with_a_short_log() -> World {
+pub(super) fn with_a_short_log() -> World {
     let mut world = World::new(Kept::Journal, 10);
     world.crash(&[C, B, A]);
     world.harm_journal(A, &numbered(6), Harm::Zeroed);
@@ -222,30 +222,6 @@ fn a_leader_that_has_added_nothing_steps_back_for_a_replica_with_more_committed_
     world.start_up(&[B, C]);
     world.pass(SECOND);
     assert_eq!(world.leader(), B);
-    world.assert_whole();
-}
-
-#[test]
-fn committed_records_are_set_aside_before_a_leader_that_has_gone_on_has_them_truncated() {
-    let mut world = with_a_short_log();
-    world.start_up(&[A]);
-    world.pass(WAIT + SECOND);
-    assert_eq!(world.produce(Acks::Leader, keyed("other")), Ok(6));
-    world.start_up(&[B, C]);
-    world.pass(3 * SECOND);
-    for node in [B, C] {
-        // The high watermark on disk lags behind the last records that were acknowledged.
-        assert_eq!(world.repair_stats(node).set_aside_offsets, 4);
-        let is_aside = |file: &FileName| file.to_string().contains(".set-aside/");
-        let aside: Vec<u8> = world
-            .files(node)
-            .iter()
-            .filter(|(file, _)| is_aside(file))
-            .flat_map(|(_, bytes)| bytes.clone())
-            .collect();
-        assert_eq!([5, 6, 9].map(|number| find(&aside, &numbered(number)).is_some()), [false, true, true]);
-    }
-    world.written.splice(6.., ["other".into()]);
     world.assert_whole();
 }
 

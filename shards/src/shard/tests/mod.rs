@@ -17,11 +17,13 @@ mod producers;
 mod quorum;
 mod random;
 mod repair;
+mod second_faults;
 mod skipping;
 mod stalls;
 mod streams;
 mod tiers;
 mod transactions;
+mod vetoes;
 mod world;
 
 use std::collections::{BTreeMap, VecDeque};

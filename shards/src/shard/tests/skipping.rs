@@ -51,7 +51,7 @@ fn a_producer_goes_on_at_a_replica_that_was_away_while_its_last_records_came_and
 
 /// Returns a cluster in which C is down and no replica any more. It has an aborted record and a deleted key, and A has
 /// removed their marker and tombstone.
-fn with_a_stale_log(replicas: &[NodeId]) -> World {
+pub(super) fn with_a_stale_log(replicas: &[NodeId]) -> World {
     let mut world = World::new(Kept::Compacted, 0);
     world.write("a=kept");
     world.write("d=deleted");
@@ -71,7 +71,7 @@ fn with_a_stale_log(replicas: &[NodeId]) -> World {
 }
 
 #[test]
-fn a_stale_log_is_emptied_when_its_partition_is_moved_back_after_a_compaction() {
+fn a_stale_log_is_recopied_when_its_partition_is_moved_back_after_a_compaction() {
     for (replicas, restarts) in [(&[A, B][..], false), (&[A, B], true), (&[A], false)] {
         let mut world = with_a_stale_log(replicas);
         if restarts {
@@ -86,7 +86,7 @@ fn a_stale_log_is_emptied_when_its_partition_is_moved_back_after_a_compaction() 
 }
 
 #[test]
-fn a_stale_log_is_also_emptied_by_a_restarted_leader_that_only_copied_the_compacted_log() {
+fn a_stale_log_is_also_recopied_from_a_restarted_leader_that_only_copied_the_compacted_log() {
     let mut world = with_a_stale_log(&[A]);
     world.uncompacted.insert(B);
     world.reassign(&[A, B]);
@@ -187,7 +187,7 @@ fn nor_does_a_repair_from_a_replica_whose_compaction_a_crash_has_undone() {
 }
 
 #[test]
-fn followers_that_must_start_anew_first_give_the_leader_what_it_lacks() {
+fn followers_that_must_recopy_first_give_the_leader_what_it_lacks() {
     let mut world = World::new(Kept::Compacted, 0);
     world.uncompacted.extend([B, C]);
     world.stop(&[B, C]);

@@ -10,7 +10,7 @@ use super::*;
 use crate::batch::{HEADER_BYTES, Records, parse_header};
 use crate::mail::LogConfig;
 use crate::quorum::Quorum;
-use crate::repair::{Directive, Elected, Peer, RepairStats};
+use crate::repair::{Directive, Elected, Peer, Reason, RepairStats, Veto};
 use crate::transaction::ledger::CommittedFilter;
 
 pub(super) type Files = BTreeMap<FileName, Vec<u8>>;
@@ -35,6 +35,8 @@ pub(super) struct World {
     cluster: Cluster,
     pub state: Assignment,
     pub elr: Vec<NodeId>,
+    /// The last leader epoch with a veto.
+    pub veto: Option<(LeaderEpoch, Veto)>,
     /// Whether two replicas commit a record, from the next assignment on.
     pub by_quorum: bool,
     /// Nodes that get no assignments, and whose ISR proposals are lost.
@@ -109,8 +111,18 @@ impl World {
         };
         let disks = ALL.map(|node| (node, Files::new())).into();
         let (elr, by_quorum, deaf, uncompacted, written) = Default::default();
-        let mut world =
-            Self { cluster, state, elr, by_quorum, deaf, disks, uncompacted, written, timeouts: 0 };
+        let mut world = Self {
+            cluster,
+            state,
+            elr,
+            veto: None,
+            by_quorum,
+            deaf,
+            disks,
+            uncompacted,
+            written,
+            timeouts: 0,
+        };
         ALL.into_iter().for_each(|node| world.boot(node));
         world.publish();
         world.write_numbered(0..records);
@@ -170,6 +182,9 @@ impl World {
                     node,
                     Directive::Elected(vec![Elected::new(partition(0), self.elr.clone(), WAIT)]),
                 );
+            }
+            if let Some((_, veto)) = self.veto.filter(|(epoch, _)| *epoch == state.leader_epoch) {
+                self.direct(node, Directive::Vetoes(vec![(partition(0), veto)]));
             }
             let rig = self.rig(node);
             rig.revision += 1;
@@ -241,7 +256,12 @@ impl World {
         self.restart(node, files);
         let peers = ALL.map(|node| {
             let repairs = self.repairing.contains(&node);
-            Peer { repairs, reports_stalls: repairs, ..Peer::new(node) }
+            Peer {
+                repairs,
+                reports_stalls: repairs,
+                vetoes: repairs && !self.before_level_10.contains(&node),
+                ..Peer::new(node)
+            }
         });
         self.direct(node, Directive::Peers(peers.into()));
     }
@@ -273,7 +293,19 @@ impl World {
             let change = self.isr_proposals.drain(..).find(|(_, change)| change.partition_epoch == epoch);
             if let Some(handover) = handover {
                 assert_eq!(self.lives[&handover.to.0], handover.to.1);
-                self.lead(handover.to.0);
+                let (to, next) = (handover.to.0, LeaderEpoch(self.state.leader_epoch.0 + 1));
+                match handover.reason {
+                    Reason::Successor => self.lead(to),
+                    Reason::Veto => {
+                        self.veto = Some((next, Veto::Raised(to)));
+                        self.lead(self.leader());
+                    }
+                    Reason::VetoUpheld => {
+                        (self.veto, self.state.isr, self.elr) =
+                            (Some((next, Veto::Upheld)), vec![to], Vec::new());
+                        self.lead(to);
+                    }
+                }
             } else if let Some((_, change)) = change {
                 self.set_isr(change.isr.iter().map(|&(node, _)| node).collect());
                 if self.state.isr.len() >= 2 {
@@ -299,6 +331,24 @@ impl World {
             self.at(next);
             self.serve();
         }
+    }
+
+    /// Like [`Self::pass`], but stops between two frames as soon as `is_reached`. Returns whether that happened.
+    pub fn pass_until(&mut self, time: Duration, mut is_reached: impl FnMut(&Cluster) -> bool) -> bool {
+        let until = self.now() + time;
+        while !is_reached(self) {
+            if self.step() {
+                continue;
+            }
+            self.serve();
+            if self.now() >= until {
+                return false;
+            }
+            let due = self.rigs.values().filter_map(|rig| rig.shard.poll_timeout()).min();
+            let next = due.map_or(until, |due| due.clamp(self.now(), until));
+            self.set_clock(next);
+        }
+        true
     }
 
     /// Waits for the answer to `op`.

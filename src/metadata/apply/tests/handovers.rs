@@ -1,6 +1,6 @@
-//! Tests of a leader's request to pass its lead on.
+//! Tests of a leader's request to pass its lead on, and of a follower's veto.
 
-use highwater_shards::repair::Handover;
+use highwater_shards::repair::{Handover, Veto};
 
 use super::*;
 
@@ -115,4 +115,56 @@ fn a_stored_request_keeps_its_bytes_and_weighs_at_least_as_much() {
     assert_eq!(body(request(7, 5, 9)), [1, 27, 1, 7, 5, 4, 3, 2, 9]);
     let largest = request(u128::MAX, u32::MAX, u64::MAX);
     assert!(largest.weight() >= body(largest).len());
+}
+
+impl World {
+    fn ask(&mut self, command: fn(Vec<Handover>) -> Command, node: u32) -> Result<(), Why> {
+        let (_, outcome) = self.apply(command(vec![self.handover(node)]));
+        let Outcome::Elected(mut results) = outcome else { panic!("{outcome:?}") };
+        let stored = crate::snapshot::decode(&crate::snapshot::encode(&self.0)).unwrap();
+        assert_eq!(stored.veto(HELD), self.0.veto(HELD));
+        results.remove(0).map_err(|refusal| refusal.why)
+    }
+}
+
+#[test]
+fn a_veto_begins_one_epoch_of_comparison_in_which_no_further_one_counts() {
+    let mut world = three_of_four();
+    assert_eq!(world.ask(Command::UpholdVeto, 2), Err(Why::Conflict));
+    assert_eq!(world.ask(Command::RaiseVeto, 4), Err(Why::Conflict));
+    assert_eq!(world.0.feature_level, FeatureLevel::FIRST);
+    assert_eq!(world.ask(Command::RaiseVeto, 2), Ok(()));
+    assert_eq!((world.seen(), world.epochs().0), (seen(1, &[1, 2, 3], &[]), 1));
+    assert_eq!(
+        (world.0.veto(HELD), world.0.feature_level),
+        (Some(Veto::Raised(NodeId(2))), FeatureLevel::VETO)
+    );
+    assert_eq!([2, 3].map(|node| world.ask(Command::RaiseVeto, node)), [Err(Why::Conflict); 2]);
+    world.fence(1);
+    assert_eq!(world.0.veto(HELD), None);
+}
+
+#[test]
+fn a_veto_that_is_upheld_leaves_the_better_log_as_the_only_one_that_may_lead() {
+    let mut world = three_of_four();
+    world.ask(Command::RaiseVeto, 2).unwrap();
+    assert_eq!(world.ask(Command::UpholdVeto, 3), Ok(()));
+    assert_eq!((world.seen(), world.0.veto(HELD)), (seen(3, &[3], &[]), Some(Veto::Upheld)));
+    assert_eq!(world.ask(Command::RaiseVeto, 2), Ok(()));
+}
+
+#[test]
+fn a_veto_against_an_unclean_election_is_overruled_at_once() {
+    let mut world = three_of_four();
+    let unclean = PartitionState { recovering: true, ..world.held().clone() };
+    world.0.put_state(HELD, unclean, &mut Delta::default());
+    assert_eq!(world.ask(Command::RaiseVeto, 2), Ok(()));
+    assert_eq!((world.0.veto(HELD), world.epochs().0), (Some(Veto::Overruled), 0));
+}
+
+#[test]
+fn no_veto_counts_while_a_node_runs_an_older_release() {
+    let mut world = three_of_four();
+    world.join(NodeId(5), 1);
+    assert_eq!((world.ask(Command::RaiseVeto, 2), world.epochs()), (Err(Why::InvalidRequest), (0, 0)));
 }

@@ -1,8 +1,9 @@
 //! Encodes and parses the record of a checkpoint that says what a log lacks. This module is pure.
 //!
 //! The record begins like that of a log, but has 2^32 added to its partition index. These varints follow:
-//! - flags: 1 for a suspect tail, 2 for an unknown start, 4 if the next field is there;
+//! - flags: 1 for a suspect tail, 2 for an unknown start, 4 and 16 if the next two fields are there;
 //! - the end of the derived state;
+//! - the offset below which tombstones may be missing, from version 7 on;
 //! - the list of holes: start (delta from the previous end), length.
 
 use bytes::{BufMut, BytesMut};
@@ -16,10 +17,17 @@ const KIND: u64 = 1 << 32;
 pub(super) fn put(out: &mut BytesMut, partition: PartitionId, damage: &Damage) {
     out.put_slice(&partition.topic.to_bytes());
     put_varint(out, KIND + u64::from(partition.index.0));
-    let flags = [damage.is_tail_suspect, damage.is_start_unknown, damage.derived_end.is_some()];
+    let removed = Some(damage.removed).filter(|&removed| removed > Offset::ZERO);
+    let flags = [
+        damage.is_tail_suspect,
+        damage.is_start_unknown,
+        damage.derived_end.is_some(),
+        false,
+        removed.is_some(),
+    ];
     put_varint(out, (0..).zip(flags).map(|(bit, is_set)| u64::from(is_set) << bit).sum());
-    if let Some(end) = damage.derived_end {
-        put_varint(out, end.0);
+    for offset in damage.derived_end.into_iter().chain(removed) {
+        put_varint(out, offset.0);
     }
     put_varint(out, damage.holes.len() as u64);
     let mut before = Offset::ZERO;
@@ -38,16 +46,22 @@ pub(super) fn parse(record: &[u8]) -> Result<Option<(PartitionId, Damage)>, &'st
     let Some(Ok(index)) = r.varint()?.checked_sub(KIND).map(u32::try_from) else { return Ok(None) };
     let flags: u8 = r.small()?;
     let derived_end = if flags & 4 == 0 { None } else { Some(r.offset(Offset::ZERO)?) };
+    let removed = if flags & 16 == 0 { Offset::ZERO } else { r.offset(Offset::ZERO)? };
     let mut end = Offset::ZERO;
     let holes = r.list(2, |r| {
         let start = r.offset(end)?;
         end = r.offset(start)?;
         Ok(start..end)
     })?;
-    if flags >= 8 || !r.left.is_empty() {
+    if flags >= 32 || flags & 8 != 0 || (flags & 16 != 0) != (removed > Offset::ZERO) || !r.left.is_empty() {
         return Err("the record of a damaged log has unknown fields");
     }
-    let damage =
-        Damage { holes, derived_end, is_tail_suspect: flags & 1 != 0, is_start_unknown: flags & 2 != 0 };
+    let damage = Damage {
+        holes,
+        derived_end,
+        is_tail_suspect: flags & 1 != 0,
+        is_start_unknown: flags & 2 != 0,
+        removed,
+    };
     Ok(Some((PartitionId { topic: TopicId::from_bytes(*topic), index: PartitionIndex(index) }, damage)))
 }

@@ -53,7 +53,7 @@
 //!
 //! A deleted log has the record of an empty one. So has a log that went to another shard, with `cleaned` at 2^63 - 1.
 //!
-//! A damaged log has a second record; see `format/damage.rs`.
+//! A log that lacks something has a second record; see `format/damage.rs`.
 
 mod damage;
 mod ledger;
@@ -84,6 +84,8 @@ const VERSION_TRANSACTIONS: u32 = 4;
 const VERSION_DAMAGE: u32 = 5;
 /// The version of a checkpoint with a [departure](LogState::departure). Earlier releases would take that for a deletion.
 const VERSION_DEPARTURE: u32 = 6;
+/// The version of a checkpoint with a [`Damage::removed`].
+const VERSION_REMOVED: u32 = 7;
 const HEADER_BYTES: usize = 32;
 /// Size in bytes of a record's fixed-length fields, which precede the varints.
 const RECORD_HEADER_BYTES: usize = 24;
@@ -127,7 +129,7 @@ impl Encoder {
 
     /// Adds what a log is known to lack.
     pub fn damage(&mut self, partition: PartitionId, damage: &Damage) {
-        self.record(VERSION_DAMAGE, |out| damage::put(out, partition, damage));
+        self.record(version_for_damage(damage), |out| damage::put(out, partition, damage));
     }
 
     fn record(&mut self, version: u32, put: impl FnOnce(&mut BytesMut)) {
@@ -199,6 +201,10 @@ fn version_for(log: &LogState) -> u32 {
     } else {
         VERSION
     }
+}
+
+fn version_for_damage(damage: &Damage) -> u32 {
+    if damage.removed > Offset::ZERO { VERSION_REMOVED } else { VERSION_DAMAGE }
 }
 
 /// Computes the CRC of `bytes`, stores it at index `at` and returns it. `before` is the previous CRC in the chain; see
@@ -343,7 +349,7 @@ impl Checkpoint {
         let (header, mut left) = before.split_at(HEADER_BYTES);
         let mut crc = check(header, 4, 0).ok_or(BadCheckpoint::Crc(0))?;
         let version = u32_at(header, 8);
-        if !(VERSION..=VERSION_DEPARTURE).contains(&version) {
+        if !(VERSION..=VERSION_REMOVED).contains(&version) {
             return Err(BadCheckpoint::Version(version));
         }
         let (mut logs, mut damaged) = (Vec::new(), BTreeMap::new());
@@ -367,7 +373,12 @@ impl Checkpoint {
         if u32_at(trailer, 4) as usize != logs.len() + damaged.len() {
             return Err(value("the number of logs does not match the count at the end of the file"));
         }
-        if logs.iter().map(version_for).chain(damaged.keys().map(|_| VERSION_DAMAGE)).max().unwrap_or(VERSION)
+        if logs
+            .iter()
+            .map(version_for)
+            .chain(damaged.values().map(version_for_damage))
+            .max()
+            .unwrap_or(VERSION)
             != version
         {
             return Err(value("the version does not match the content of the logs"));

@@ -15,6 +15,7 @@
 //! - If its log is merely under load, the follower withholds part of the credit. The leader reserves scarce credit for
 //!   in-sync replicas, so catch-up slows down but producers are not delayed.
 
+mod stale;
 mod standing;
 mod taking;
 
@@ -53,6 +54,8 @@ pub(super) struct Following {
     pub acks: Vec<Slot>,
     /// Links that may have to be opened or closed, or that have subscriptions to send.
     busy: BTreeSet<LinkId>,
+    /// For logs that copy a compacted one, the checkpoint that says which tombstones they lack.
+    pub storing: Map<Slot, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -103,6 +106,8 @@ struct Followed {
     owes_ack: bool,
     /// Where the leader's epoch begins, if its release says so.
     epoch_start: Option<Offset>,
+    /// The leader's high watermark when it accepted the subscription.
+    committed: Offset,
     /// The journal position of the mark that the log has reached `epoch_start`.
     join: Option<Marker>,
 }
@@ -161,6 +166,7 @@ impl Replication {
             tries: 0,
             owes_ack: false,
             epoch_start: None,
+            committed: Offset::ZERO,
             join: None,
         };
         let following = &mut self.following;
@@ -171,6 +177,7 @@ impl Replication {
 
     /// Stops following a partition.
     pub fn unfollow(&mut self, slot: Slot) {
+        self.set_ends_stale(slot, false);
         let following = &mut self.following;
         let Some(followed) = following.followed.remove(&slot) else { return };
         let handle = followed.handle.inspect(|handle| {

@@ -1,6 +1,5 @@
 //! What a follower tells its leader about its log, and what it does with the leader's terms.
 
-use super::super::bursts::Kind;
 use super::super::terms::JOIN_AGAIN;
 use super::super::{Replication, Timer};
 use super::Link;
@@ -8,6 +7,8 @@ use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::log::journal::Marker;
 use crate::mail::Durability;
+use crate::marks::{self, Branch};
+use crate::partition::trust::Transition;
 use crate::shard::replicas::Replicas;
 use crate::stream::{Ack, Handle, Repair, StreamError, Terms};
 
@@ -25,13 +26,12 @@ impl Replication {
         slot: Slot,
         (conn, handle): (ConnId, Handle),
     ) {
-        // The node may have been downgraded since the registration that this shard knows.
-        let understands = self.streams.get(&conn).is_some_and(|stream| {
-            self.nodes.get(&stream.node).is_some_and(|known| known.epoch == stream.epoch)
-                && self.peers.get(&stream.node).is_some_and(|peer| peer.repairs)
-        });
-        if understands && let Some(encoder) = self.say(conn) {
-            encoder.repair(handle, Repair::Standing(replicas.standing(slot)));
+        let mut standing = replicas.standing(slot);
+        standing.is_stale |= self.ends_stale(slot);
+        if self.peer_can(conn, |peer| peer.repairs)
+            && let Some(encoder) = self.say(conn)
+        {
+            encoder.repair(handle, Repair::Standing(standing));
         }
     }
 
@@ -51,12 +51,6 @@ impl Replication {
             }
             (Repair::Stalled, _) => self.on_stalled(conn),
             (Repair::Succeed, Some(slot)) => self.succeed(replicas, slot, conn),
-            (Repair::StartAnew, Some(slot)) => {
-                let owed = replicas.partitions[slot].removal.owed;
-                if replicas.has_lost_tombstones(slot, owed) {
-                    self.empty_stale(replicas, slot, (conn, handle), owed);
-                }
-            }
             (Repair::Tail { from, last_epoch }, Some(slot)) => {
                 self.supply_tail(replicas, slot, (conn, handle), (from, last_epoch));
             }
@@ -66,7 +60,7 @@ impl Replication {
                 self.supply(replicas, slot, (conn, handle), want, agrees);
             }
             (Repair::Terms(terms), Some(slot)) => self.on_terms(replicas, slot, (conn, handle), terms),
-            (_, None) => {}
+            (Repair::StartAnew, _) | (_, None) => {}
         }
         Ok(())
     }
@@ -78,39 +72,16 @@ impl Replication {
         (conn, handle): (ConnId, Handle),
         terms: Terms,
     ) {
-        let partition = &replicas.partitions[slot];
-        let (start, end) = (partition.log_start(), partition.log_end());
-        // The log holds records whose tombstones and markers it would never get (rule R40).
-        let is_stale = start < end && end < terms.removed;
-        if is_stale && partition.removal.removed < terms.removed {
-            return self.empty_stale(replicas, slot, (conn, handle), terms.removed);
+        if !self.on_leader_removed(replicas, slot, (conn, handle), terms.removed) {
+            return;
         }
         let removal = &mut replicas.partitions[slot].removal;
         removal.removable = removal.removable.max(terms.removable);
-        removal.on_removed_elsewhere(terms.removed, start == end);
         replicas.storage.on_removable(slot);
         if let Some(followed) = self.following.followed.get_mut(&slot) {
             followed.epoch_start = Some(terms.epoch_start);
         }
         self.wake_repair(replicas, slot);
-    }
-
-    /// Empties a log that can no longer get the tombstones below `removed`, and subscribes again (rule R40).
-    pub(in super::super) fn empty_stale(
-        &mut self,
-        replicas: &mut Replicas,
-        slot: Slot,
-        (conn, handle): (ConnId, Handle),
-        removed: Offset,
-    ) {
-        let partition = &replicas.partitions[slot];
-        let (name, start, end) = (replicas.named(partition.id), partition.log_start(), partition.log_end());
-        self.log_event(Kind::Emptied, format_args!(
-            "{name}: emptying the log, which ends at {end}: the leader may have removed tombstones up to {removed}"
-        ));
-        let is_cut = self.cut(replicas, slot, start);
-        self.unsubscribe(conn, handle);
-        self.resubscribe(slot, is_cut);
     }
 
     /// Returns the acknowledgement of what a crash would leave of the log. Another one follows when that is more.
@@ -147,6 +118,7 @@ impl Replication {
             && partition.durability() == Durability::Fsync
         {
             if followed.join.is_none() {
+                marks::reach(Branch::EpochJoined);
                 partition.join(epoch);
                 // A full disk must not hold up a partition whose whole ISR has every committed record.
                 followed.join = replicas
@@ -164,6 +136,13 @@ impl Replication {
                     flushed_end = Offset(followed.epoch_start?.0.saturating_sub(1));
                 }
             }
+        }
+        // The leader has forgotten this follower's earlier acknowledgements, and committed nothing beyond this with them.
+        let reached = if partition.durability() == Durability::Fsync { flushed_end } else { ends.log };
+        if partition.trust.must_catch_up()
+            && reached >= followed.committed.max(followed.epoch_start.unwrap_or_default())
+        {
+            replicas.change_trust(slot, Transition::CaughtUp);
         }
         Some(Ack { handle, log_start, log_end: ends.log, flushed_end })
     }

@@ -12,7 +12,7 @@ use crate::log::Slot;
 use crate::mail::{Durability, ReadEnds};
 use crate::marks::{self, Branch};
 use crate::partition::Partition;
-use crate::partition::follower::{Misfit, Truncation};
+use crate::partition::follower::{Follower, Misfit, Truncation};
 use crate::shard::io::Out;
 use crate::shard::replicas::{Replicas, urgency};
 use crate::stream::{FromFollower, FromLeader, Handle, Messages, Refusal, StreamError, WithRepair};
@@ -152,7 +152,7 @@ impl Replication {
             FromLeader::Hello(hello) => self.greet(replicas, conn, hello)?,
             FromLeader::Accepted { handle, leader_epoch, ends } => {
                 if let Some(slot) = self.subscribed(replicas, conn, handle, leader_epoch) {
-                    self.on_accepted(slot);
+                    self.on_accepted(slot, ends.high_watermark);
                     self.learn(replicas, slot, leader_epoch, ends);
                     self.wake_repair(replicas, slot);
                 }
@@ -217,10 +217,10 @@ impl Replication {
         (follower.epoch == epoch).then_some(slot)
     }
 
-    fn on_accepted(&mut self, slot: Slot) {
+    fn on_accepted(&mut self, slot: Slot, committed: Offset) {
         let following = &mut self.following;
         let Some(followed) = following.followed.get_mut(&slot) else { return };
-        followed.is_accepted = true;
+        (followed.is_accepted, followed.committed) = (true, committed);
         if let Some(link) = following.links.get_mut(&followed.link) {
             link.tries = 0;
         }
@@ -287,10 +287,10 @@ impl Replication {
     fn truncation(&mut self, replicas: &mut Replicas, slot: Slot, truncation: Truncation) {
         let partition = &replicas.partitions[slot];
         let (end, high_watermark) = (partition.log_end(), partition.high_watermark());
-        let is_in_sync = partition.follower().is_some_and(|follower| follower.in_sync);
+        let Some(&Follower { epoch, in_sync: is_in_sync, .. }) = partition.follower() else { return };
         let name = replicas.named(partition.id).to_string();
         let (Truncation::Cut { end: kept } | Truncation::Anew { start: kept }) = truncation;
-        if !self.has_set_aside(replicas, slot, kept.max(partition.log_start())..high_watermark) {
+        if self.vetoes(replicas, slot, kept) || !self.may_truncate(replicas, slot, kept, epoch) {
             return self.resubscribe(slot, false);
         }
         match truncation {
@@ -314,6 +314,7 @@ impl Replication {
                 marks::reach(Branch::FollowerTruncates);
                 self.counters.truncations += 1;
                 if cut < high_watermark {
+                    marks::reach(Branch::CommittedTruncated);
                     self.counters.truncations_below_high_watermark += 1;
                     tracing::error!(
                         %high_watermark, is_in_sync,
@@ -325,19 +326,12 @@ impl Replication {
             // The log does not change, so the leader would give the same
             // answer if the follower subscribed again without delay.
             Truncation::Cut { .. } => false,
-            Truncation::Anew { start } => self.begin_anew(replicas, slot, start),
+            Truncation::Anew { start } => {
+                marks::reach(Branch::LogRestarts);
+                self.begin_anew(replicas, slot, start)
+            }
         };
         self.resubscribe(slot, done);
-    }
-
-    /// Truncates the log to `end`. Returns whether the journal accepted the truncation.
-    pub(in super::super) fn cut(&mut self, replicas: &mut Replicas, slot: Slot, end: Offset) -> bool {
-        if replicas.storage.truncate(self.now, slot, end).is_err() {
-            return false;
-        }
-        replicas.partitions.forget_flushing(slot, end);
-        replicas.partitions[slot].cut(end);
-        true
     }
 
     /// Empties the log, so that the next record gets offset `start`. That offset must not precede the log's current

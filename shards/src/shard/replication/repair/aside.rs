@@ -1,4 +1,4 @@
-//! Writes committed records to a file before a leader that lacks them has them truncated (rule R37).
+//! Writes committed records to a file before a leader that lacks them has them truncated (rule R60).
 
 use std::ops::Range;
 
@@ -7,40 +7,37 @@ use bytes::Bytes;
 use super::super::Replication;
 use super::Job;
 use super::supplying::{SUPPLY_BYTES, wanted};
-use crate::ids::Offset;
+use crate::ids::{LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::log::storage::ReadFault;
+use crate::marks::{self, Branch};
 use crate::shard::replicas::{RepairRead, Replicas};
 use crate::stream::Want;
 
 impl Replication {
-    /// Returns whether a follower may truncate the `committed` offsets. If not, it sets them aside, and must ask again.
+    /// Returns whether the records from `from` on are set aside. If not, it begins that. The history of `epoch` lacks them.
     pub(in super::super) fn has_set_aside(
         &mut self,
         replicas: &mut Replicas,
         slot: Slot,
-        committed: Range<Offset>,
+        from: Offset,
+        epoch: LeaderEpoch,
     ) -> bool {
         let partition = &replicas.partitions[slot];
-        // Behind a hole the epochs are not exact, and the leader has what is truncated.
-        if committed.is_empty() || self.peers.is_empty() || partition.derived_end().is_some() {
-            return true;
-        }
         // The high watermark lags, so the records behind it may have been acknowledged too.
-        let committed = committed.start..partition.log_end();
+        let committed = from..partition.log_end();
         if self.repairs.set_aside.get(&slot) == Some(&committed) {
             self.repairs.set_aside.remove(&slot);
             return true;
         }
-        let epoch = partition.follower().map(|follower| follower.epoch).unwrap_or_default();
         if self.repairs.job.is_none()
             && let Some(folder) = replicas.storage.begin_aside(slot, committed.clone(), epoch)
         {
-            self.repairs.job =
-                Some(Job { slot, began: self.now, is_aside: true, is_given_up: false, asking: None });
+            marks::reach(Branch::SetAside);
+            self.repairs.job = Some(Job::new(slot, self.now, true));
             tracing::error!(
                 "{}: the leader lacks committed records; the offsets {} to {} are written to partitions/{folder} before \
-                 they are truncated, and stay there until you delete it",
+                 they are truncated; `highwater log set-aside export` writes them into a topic",
                 replicas.named(partition.id),
                 committed.start,
                 committed.end.0 - 1

@@ -7,8 +7,9 @@ use super::super::fill::fill;
 use super::super::{Replication, Timer};
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
+use crate::marks::{self, Branch};
 use crate::shard::replicas::Replicas;
-use crate::stream::{Handle, Repair, Supply, Want};
+use crate::stream::{Handle, Repair, Standing, Supply, Want};
 
 /// How long a replica may take to answer.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
@@ -19,6 +20,8 @@ pub(super) struct Asking {
     pub range: Range<Offset>,
     /// The subscriptions of the replicas that have not answered. The last one was asked.
     sources: Vec<(ConnId, Handle)>,
+    /// How many of the first `sources` may hold records that a removed tombstone deletes.
+    stale: usize,
     /// Whether all other replicas are among those that answer.
     hears_all: bool,
     /// The first offset in the range that one of those who answered may have.
@@ -27,23 +30,22 @@ pub(super) struct Asking {
 
 impl Replication {
     pub(super) fn on_wanted(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
-        let mut sources: Vec<(ConnId, Handle)> = self.subscription(slot).into_iter().collect();
-        let mut followers: Vec<_> = self.standings(slot).collect();
-        followers.sort_by_key(|(_, log)| (!log.has_holes, log.is_proven));
-        sources.extend(followers.iter().map(|(of, _)| (of.conn, of.handle)));
+        let Some(partition) = replicas.partitions.get(slot) else { return };
         let candidate = self.candidacies.all.get(&slot).filter(|candidate| candidate.is_best);
         let answers = candidate.into_iter().flat_map(|candidate| &candidate.answers);
-        sources.extend(
-            answers
-                .filter(|answer| answer.standing.is_some())
-                .map(|answer| (answer.conn, answer.asked.handle)),
+        let mut others: Vec<_> = self.standings(slot).map(|(of, log)| ((of.conn, of.handle), log)).collect();
+        others.extend(
+            answers.filter_map(|answer| Some(((answer.conn, answer.asked.handle), answer.standing?))),
         );
-        let is_elected = candidate.is_some() || replicas.partitions.get(slot).is_some_and(|p| p.is_leader());
+        let is_stale = |log: &Standing| log.is_stale || log.log_end < partition.removal.removed;
+        others.sort_by_key(|(_, log)| (!is_stale(log), !log.has_holes, log.is_proven));
+        let stale = others.iter().filter(|(_, log)| is_stale(log)).count();
+        let sources: Vec<_> =
+            others.into_iter().map(|(source, _)| source).chain(self.subscription(slot)).collect();
+        let is_elected = candidate.is_some() || partition.is_leader();
         let hears_all = is_elected && sources.len() == self.candidacies.others(slot).count();
-        let Some(job) = self.repairs.job.as_mut().filter(|_| replicas.partitions.get(slot).is_some()) else {
-            return;
-        };
-        job.asking = Some(Asking { resumes: range.end, range: range.clone(), sources, hears_all });
+        let Some(job) = &mut self.repairs.job else { return };
+        job.asking = Some(Asking { resumes: range.end, range: range.clone(), sources, stale, hears_all });
         if job.is_aside {
             self.read_aside(replicas, slot, range);
         } else {
@@ -58,7 +60,11 @@ impl Replication {
             return;
         };
         let Some(partition) = replicas.partitions.get(slot) else { return };
-        let Some(&(conn, handle)) = asking.sources.last() else { return self.on_nobody_has(replicas) };
+        // A deleted key may come back with a stale log's records, so they are taken only if no other copy is left.
+        let may_ask = asking.hears_all || asking.sources.len() > asking.stale;
+        let Some(&(conn, handle)) = asking.sources.last().filter(|_| may_ask) else {
+            return self.on_nobody_has(replicas);
+        };
         let Range { start: from, end: to } = asking.range;
         let forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten);
         let anchor = partition.epoch_of(to).filter(|_| to < partition.log_end());
@@ -110,6 +116,7 @@ impl Replication {
             return self.ask_next(replicas);
         }
         job.asking = None;
+        marks::reach(Branch::RepairSupplied);
         self.repairs.counts.fetched_bytes += supply.batches.len() as u64;
         if let Err(error) = replicas.storage.supply(supply.batches) {
             let name = replicas.named(replicas.partitions[job.slot].id);
@@ -151,7 +158,7 @@ impl Replication {
             return self.take_as_deleted(replicas, resumes);
         }
         // Only the elected replica gives records up. The others then copy that from it.
-        if repair.as_ref().is_some_and(|repair| repair.accepts_loss) && partition.follower().is_none() {
+        if repair.as_ref().is_some_and(|repair| repair.accepts_loss()) && partition.follower().is_none() {
             let name = replicas.named(partition.id);
             tracing::error!(
                 "{name}: giving up the offsets {} to {}, as an operator asked",
@@ -161,7 +168,7 @@ impl Replication {
             self.repairs.counts.lost_offsets += resumes.0 - range.start.0;
             return self.supply_nothing(replicas, slot, range.start..resumes);
         }
-        repair.into_iter().for_each(|repair| repair.is_hopeless |= hears_all);
+        repair.into_iter().filter(|_| hears_all).for_each(|repair| repair.on_hopeless());
         job.is_given_up = true;
         replicas.storage.cancel_rewrite();
     }

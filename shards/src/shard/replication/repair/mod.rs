@@ -1,9 +1,8 @@
-//! Repairs the replicas of a shard, one segment at a time (rule R42).
+//! Carries out the repairs of a shard's replicas, one segment at a time (rule R42).
 //!
-//! The storage finds the holes and writes the segments. This module chooses when, and gets the batches (`fetching.rs`):
-//! a follower from its leader, and a leader from each follower in turn. Other replicas' requests are served in
-//! `supplying.rs`. A *pass* tries each hole of a log once. If holes are left, the next pass follows after a delay, or
-//! when something has changed that may help.
+//! The storage finds the holes and writes the segments, and `partition/repair.rs` chooses the steps. This module gets the
+//! batches (`fetching.rs`): a follower from its leader, and a leader from each follower in turn. Other replicas' requests
+//! are served in `supplying.rs`.
 
 mod aside;
 mod fetching;
@@ -24,15 +23,14 @@ use crate::batch;
 use crate::ids::Offset;
 use crate::log::Slot;
 use crate::log::storage::{ReadFault, RepairEvent};
+use crate::marks::{self, Branch};
+use crate::partition::repair::{Facts, PASS_WAIT_MIN, Prognosis, Repair, Rewritten, Source, Step};
 use crate::repair::{Directive, RepairStats};
 use crate::shard::replicas::{RepairRead, Replicas};
 use crate::time::Instant;
 
 /// The delay while a log's files are busy.
 const BUSY_WAIT: Duration = Duration::from_millis(20);
-/// The delay after the first pass that leaves holes. It doubles with each further one.
-const PASS_WAIT_MIN: Duration = Duration::from_millis(100);
-const PASS_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How much of a repaired log is read at a time, and the pause between such reads.
 const DERIVE_BYTES: usize = 256 * 1024;
 const DERIVE_PAUSE: Duration = Duration::from_millis(1);
@@ -50,22 +48,6 @@ pub(super) struct Repairs {
     counts: RepairStats,
 }
 
-#[derive(Debug, Default)]
-struct Repair {
-    /// This pass has tried the holes before this offset.
-    from: Offset,
-    /// The number of passes in a row that have left holes.
-    passes: u32,
-    /// No pass begins before this time, so that passes in vain take a small share of the disk.
-    rests_until: Instant,
-    /// Whether every other replica has said in this pass that it lacks a range too.
-    is_hopeless: bool,
-    accepts_loss: bool,
-    is_deriving: bool,
-    /// The number of missing offsets when that was last logged.
-    logged: u64,
-}
-
 #[derive(Debug)]
 struct Job {
     slot: Slot,
@@ -77,11 +59,30 @@ struct Job {
     asking: Option<Asking>,
 }
 
+impl Job {
+    fn new(slot: Slot, began: Instant, is_aside: bool) -> Self {
+        Self { slot, began, is_aside, is_given_up: false, asking: None }
+    }
+}
+
+fn facts(replicas: &Replicas, slot: Slot, source: Source) -> Facts<'_> {
+    let partition = &replicas.partitions[slot];
+    Facts {
+        offsets: partition.log_start()..partition.log_end(),
+        holes: replicas.holes(slot),
+        derived_end: partition.derived_end(),
+        cleaned: replicas.storage.cleaned(slot),
+        removal: partition.removal,
+        source,
+    }
+}
+
 impl Replication {
     pub fn on_directive(&mut self, replicas: &mut Replicas, directive: Directive) {
         match directive {
             Directive::Peers(peers) => {
                 self.peers = peers.iter().map(|peer| (peer.node, *peer)).collect();
+                replicas.storage.store_removed(self.all_veto());
                 self.decide_all(replicas);
             }
             Directive::Elected(all) => {
@@ -89,6 +90,7 @@ impl Replication {
                     all.into_iter().map(|elected| (elected.partition, elected)).collect();
             }
             Directive::Quorums(all) => self.candidacies.quorums = all.into_iter().collect(),
+            Directive::Vetoes(all) => self.candidacies.vetoes = all.into_iter().collect(),
             Directive::Verify => {
                 replicas.storage.verify();
                 for slot in self.repairs.all.keys().copied().collect::<Vec<_>>() {
@@ -100,7 +102,7 @@ impl Replication {
                 let is_elected =
                     replicas.partitions[slot].is_leader() || self.candidacies.all.contains_key(&slot);
                 if let Some(repair) = self.repairs.all.get_mut(&slot).filter(|_| is_elected) {
-                    (repair.accepts_loss, repair.from, repair.rests_until) = (true, Offset::ZERO, self.now);
+                    repair.accept_loss(self.now);
                     self.wake_repair(replicas, slot);
                 }
                 self.end_patience(replicas, slot);
@@ -116,6 +118,12 @@ impl Replication {
                 replicas.recovering(slot).into_iter().for_each(|p| p.stop_deriving(from));
                 self.repairs.all.entry(slot).or_default();
             }
+            RepairEvent::Removed(removed) => {
+                if let Some(partition) = replicas.recovering(slot) {
+                    partition.removal.on_removed(removed);
+                    partition.removal.on_applied(removed);
+                }
+            }
             RepairEvent::Changed => self.on_replica_changed(replicas, slot),
             RepairEvent::Wanted(range) => self.on_wanted(replicas, slot, range),
             RepairEvent::Ended { range, is_done } => self.on_rewritten(replicas, slot, range, is_done),
@@ -127,17 +135,18 @@ impl Replication {
         let cleaned = replicas.storage.cleaned(slot);
         let Some(partition) = replicas.recovering(slot) else { return };
         if !partition.compares {
-            partition.removal.removed = partition.removal.removed.max(cleaned);
+            partition.removal.on_removed(cleaned);
         }
         let (id, is_blind) = (partition.id, partition.derived_end().is_some());
         let was_damaged = self.repairs.all.contains_key(&slot);
-        if is_blind || replicas.storage.damage(slot).is_some_and(|damage| !damage.holes.is_empty()) {
+        replicas.heed_suspicion(slot);
+        if is_blind || self.ends_stale(slot) || !replicas.holes(slot).is_empty() {
             self.repairs.all.entry(slot).or_default();
             self.wake_repair(replicas, slot);
         } else if was_damaged {
             self.forget_repair(slot);
-            replicas.unrepairable.remove(&slot);
-            replicas.beyond_repair.remove(&slot);
+            let partition = &mut replicas.partitions[slot];
+            (partition.prognosis, partition.removal.recopied) = (Prognosis::default(), Offset::ZERO);
             self.log_event(Kind::Repaired, format_args!("{}: the log is whole again", replicas.named(id)));
         }
         match self.subscription(slot) {
@@ -155,7 +164,7 @@ impl Replication {
     /// Lets a damaged replica try again soon. Call this when something has changed that may help it.
     pub(super) fn wake_repair(&mut self, replicas: &Replicas, slot: Slot) {
         let Some(repair) = self.repairs.all.get(&slot) else { return };
-        self.timers.set_at_latest(Timer::Repair(slot), repair.rests_until.max(self.now));
+        self.timers.set_at_latest(Timer::Repair(slot), repair.rests_until().max(self.now));
         if replicas.partitions[slot].is_leader() {
             self.timers.set_at_latest(Timer::Resign(slot), self.now + RESIGN_AFTER);
         }
@@ -163,6 +172,20 @@ impl Replication {
 
     pub(super) fn is_in_repair(&self, slot: Slot) -> bool {
         self.repairs.all.contains_key(&slot) || self.repairs.job.as_ref().is_some_and(|job| job.slot == slot)
+    }
+
+    pub(super) fn ends_stale(&self, slot: Slot) -> bool {
+        self.repairs.all.get(&slot).is_some_and(|repair| repair.ends_stale)
+    }
+
+    /// Sets whether a follower's log ends before tombstones that its leader may have removed. Returns whether that is news.
+    pub(super) fn set_ends_stale(&mut self, slot: Slot, ends_stale: bool) -> bool {
+        let is_news = self.ends_stale(slot) != ends_stale;
+        if is_news {
+            self.repairs.all.entry(slot).or_default().ends_stale = ends_stale;
+            self.timers.set_at_latest(Timer::Repair(slot), self.now);
+        }
+        is_news
     }
 
     pub fn forget_repair(&mut self, slot: Slot) {
@@ -177,58 +200,62 @@ impl Replication {
         // In recovery the log end is not known yet. The replica's first assignment wakes the repair.
         let may_run = replicas.storage.is_running() && !replicas.is_stopping;
         let Some(partition) = replicas.partitions.get(slot).filter(|_| may_run) else { return };
-        // Only a log that agrees with its leader's, or that is the best, may be completed from others.
-        let subscription = self.subscription(slot);
-        let is_settled = partition.is_leader()
-            || subscription.is_some()
-            || self.candidacies.all.get(&slot).is_some_and(|candidate| candidate.is_best);
-        let (derived_end, log_end, owed) =
-            (partition.derived_end(), partition.log_end(), partition.removal.owed);
+        let is_best = self.candidacies.all.get(&slot).is_some_and(|candidate| candidate.is_best);
+        let source = match self.subscription(slot) {
+            Some(_) => Source::Leader,
+            None if partition.is_leader() || is_best => Source::Followers,
+            None => Source::None,
+        };
         self.log_damage(replicas, slot);
         let Some(repair) = self.repairs.all.get_mut(&slot) else { return };
-        let holes = replicas.storage.damage(slot).map_or(&[][..], |damage| &damage.holes);
-        let has_untried = holes.iter().any(|hole| hole.end > repair.from || hole.start >= repair.from);
-        let has_holes = !holes.is_empty();
-        match derived_end {
-            Some(from) if !repair.is_deriving && !holes.iter().any(|hole| hole.contains(&from)) => {
-                repair.is_deriving = true;
-                let why = RepairRead::Derive(from, replicas.storage.last_cut(slot));
-                replicas.read_for_repair(slot, from..log_end, DERIVE_BYTES, why);
-            }
-            None if !has_holes => return self.on_replica_changed(replicas, slot),
-            _ => {}
+        let log = facts(replicas, slot, source);
+        let (step, end) = (repair.next(&log), log.offsets.end);
+        if let Some(from) = repair.poll_derive(&log) {
+            let why = RepairRead::Derive(from, replicas.storage.last_cut(slot));
+            replicas.read_for_repair(slot, from..end, DERIVE_BYTES, why);
         }
-        if !has_holes || !is_settled {
-            return;
-        }
-        // No other log can fill such a hole. A leader passes the lead on, and starts anew as a follower (rule R40).
-        let is_stale = !repair.accepts_loss && replicas.has_lost_tombstones(slot, owed);
-        if self.repairs.job.is_some() {
-            self.repairs.queue.insert(slot);
-        } else if is_stale && let Some(subscription) = subscription {
-            if !self.is_of_level_7(subscription.0) {
-                return self.empty_stale(replicas, slot, subscription, owed);
+        let is_done = match step {
+            Step::Wait => true,
+            Step::Whole => return self.on_replica_changed(replicas, slot),
+            Step::EndPass => return self.end_pass(replicas, slot),
+            Step::Resume => self.resume_recopied(replicas, slot),
+            Step::Fill(_) | Step::Recopy(_) if self.repairs.job.is_some() => {
+                self.repairs.queue.insert(slot);
+                true
             }
-            // The leader answers when it is this follower's turn.
-            self.tell_standing(replicas, slot, subscription);
-            self.end_pass(replicas, slot);
-        } else if !has_untried || is_stale {
-            self.end_pass(replicas, slot);
-        } else if replicas.storage.begin_repair(slot, repair.from) {
-            self.repairs.job =
-                Some(Job { slot, began: self.now, is_aside: false, is_given_up: false, asking: None });
-        } else {
+            Step::Fill(_) | Step::Recopy(_) => self.begin_job(replicas, slot, step, source),
+        };
+        if !is_done {
             self.timers.set(Timer::Repair(slot), self.now + BUSY_WAIT);
         }
     }
 
-    fn end_pass(&mut self, replicas: &mut Replicas, slot: Slot) {
+    /// Has the storage begin the segment of `step`. Returns `false` if the log's files are busy.
+    fn begin_job(&mut self, replicas: &mut Replicas, slot: Slot, step: Step, source: Source) -> bool {
+        let has_begun = match step {
+            Step::Recopy(at) => replicas.storage.begin_recopy(slot, at),
+            Step::Fill(from) => replicas.storage.begin_repair(slot, from),
+            other => unreachable!("{other:?} writes no segment"),
+        };
+        if !has_begun {
+            return false;
+        }
+        self.repairs.job = Some(Job::new(slot, self.now, false));
         let repair = self.repairs.all.get_mut(&slot).expect("the caller found it");
-        let wait = PASS_WAIT_MIN.saturating_mul(1 << repair.passes.min(20)).min(PASS_WAIT_MAX);
-        (repair.from, repair.passes, repair.accepts_loss) = (Offset::ZERO, repair.passes + 1, false);
-        repair.rests_until = repair.rests_until.max(self.now + PASS_WAIT_MIN);
+        repair.on_begun(step, &facts(replicas, slot, source));
+        let (cleaned, partition) = (replicas.storage.cleaned(slot), &mut replicas.partitions[slot]);
+        // The new segment lowers `cleaned`, since its supplier may have compacted less (rule R58).
+        partition.removal.on_applied(cleaned);
+        // A transaction whose marker is lost with the tombstones would stay open.
+        if matches!(step, Step::Recopy(_)) && (repair.ends_stale || partition.derived_end().is_some()) {
+            partition.stop_deriving(partition.log_start());
+        }
+        true
+    }
+
+    fn end_pass(&mut self, replicas: &mut Replicas, slot: Slot) {
         let (is_hopeless, due) =
-            (std::mem::take(&mut repair.is_hopeless), repair.rests_until.max(self.now + wait));
+            self.repairs.all.get_mut(&slot).expect("the caller found it").end_pass(self.now);
         if !self.gives_way(replicas, slot, is_hopeless) && is_hopeless {
             self.on_unrepairable(replicas, slot);
         }
@@ -245,22 +272,31 @@ impl Replication {
             self.on_set_aside(replicas, slot, range, is_done);
         } else {
             self.repairs.counts.repairs += u64::from(is_done);
-            if let Some(repair) = self.repairs.all.get_mut(&slot) {
-                if job.is_given_up {
-                    repair.from = range.end;
-                }
-                // A repair that was cancelled or that the disk failed is tried again.
-                let rest = if is_done { Duration::ZERO } else { (self.now - job.began) * 4 };
-                let again = if is_done || job.is_given_up { Duration::ZERO } else { rest.max(PASS_WAIT_MIN) };
-                repair.rests_until = self.now + if repair.accepts_loss { again } else { rest.max(again) };
-                self.timers.set(Timer::Repair(slot), self.now + again);
-            }
+            let outcome = match is_done {
+                true => Rewritten::Done,
+                false if job.is_given_up => Rewritten::InVain,
+                false => Rewritten::Cancelled,
+            };
+            self.on_segment_repaired(replicas, &job, outcome, range.end);
         }
         self.repairs.queue.remove(&slot);
         while self.repairs.job.is_none()
             && let Some(next) = self.repairs.queue.pop_first()
         {
             self.step_repair(replicas, next);
+        }
+    }
+
+    fn on_segment_repaired(&mut self, replicas: &mut Replicas, job: &Job, outcome: Rewritten, end: Offset) {
+        let Some(partition) = replicas.partitions.get_mut(job.slot) else { return };
+        let Some(repair) = self.repairs.all.get_mut(&job.slot) else { return };
+        let (recopied, next) = repair.on_rewritten(self.now, outcome, end, self.now - job.began);
+        self.timers.set(Timer::Repair(job.slot), next);
+        if recopied > partition.removal.recopied {
+            partition.removal.recopied = recopied;
+            // The checkpoint also frees the room of the old segment.
+            partition.removal.on_applied(recopied);
+            replicas.storage.checkpoint_soon();
         }
     }
 
@@ -288,7 +324,7 @@ impl Replication {
     /// Derives producers and transactions from the next batches of a repaired log.
     fn derive(&mut self, replicas: &mut Replicas, slot: Slot, batches: Vec<Bytes>) {
         let Some(repair) = self.repairs.all.get_mut(&slot) else { return };
-        repair.is_deriving = false;
+        repair.on_derived();
         let pause = if batches.is_empty() { PASS_WAIT_MIN } else { DERIVE_PAUSE };
         self.timers.set(Timer::Repair(slot), self.now + pause);
         for batch in &batches {
@@ -301,6 +337,7 @@ impl Replication {
             }
         }
         if replicas.partitions[slot].derived_end().is_none() {
+            marks::reach(Branch::LogReread);
             replicas.storage.on_replica_changed(slot);
             self.on_replica_changed(replicas, slot);
         }

@@ -3,6 +3,7 @@
 use super::super::Replication;
 use crate::ids::{NodeId, Offset};
 use crate::log::Slot;
+use crate::marks::{self, Branch};
 use crate::repair::{DAMAGED_LISTED_MAX, DamagedReplica, RepairState, RepairStats};
 use crate::shard::replicas::Replicas;
 
@@ -20,6 +21,7 @@ impl Replication {
         let holes = &damage.holes[usize::from(damage.is_start_unknown)..];
         let missing = holes.iter().map(|hole| (hole.end.0 - hole.start.0).max(1)).sum();
         if replicas.topics.is_some() && std::mem::replace(&mut repair.logged, missing) < missing {
+            marks::reach(Branch::HoleFound);
             let ranges = holes.iter().take(HOLES_LISTED_MAX).map(|hole| match hole.is_empty() {
                 true => format!("the segment with offset {}", hole.start),
                 false => format!("offsets {} to {}", hole.start, hole.end.0 - 1),
@@ -33,7 +35,7 @@ impl Replication {
     }
 
     pub(in super::super) fn on_unrepairable(&mut self, replicas: &mut Replicas, slot: Slot) {
-        if replicas.unrepairable.insert(slot) {
+        if !std::mem::replace(&mut replicas.partitions[slot].prognosis.is_unrepairable, true) {
             tracing::error!("{}: {}", replicas.named(replicas.partitions[slot].id), replicas.loss(slot));
         }
     }
@@ -50,12 +52,13 @@ impl Replication {
         let is_damaged = |slot: &Slot| {
             replicas.storage.damage(*slot).is_some()
                 || self.repairs.all.contains_key(slot)
-                || replicas.unrepairable.contains(slot)
+                || replicas.is_unrepairable(*slot)
         };
         stats.damaged_replicas = slots.iter().filter(|slot| is_damaged(slot)).count() as u64;
-        stats.unrepairable_replicas = replicas.unrepairable.len() as u64;
+        stats.unrepairable_replicas =
+            slots.iter().filter(|&&slot| replicas.is_unrepairable(slot)).count() as u64;
         stats.comparing = self.candidacies.all.len() as u64;
-        slots.sort_by_key(|slot| (!replicas.unrepairable.contains(slot), !is_damaged(slot)));
+        slots.sort_by_key(|slot| (!replicas.is_unrepairable(*slot), !is_damaged(slot)));
         stats.replicas =
             slots.into_iter().take(DAMAGED_LISTED_MAX).map(|slot| self.describe(replicas, slot)).collect();
         stats
@@ -65,7 +68,7 @@ impl Replication {
         let (partition, damage) = (&replicas.partitions[slot], replicas.storage.damage(slot));
         let candidate = self.candidacies.all.get(&slot);
         let state = match replicas.storage.rewrite_progress() {
-            _ if replicas.unrepairable.contains(&slot) => RepairState::Unrepairable,
+            _ if replicas.is_unrepairable(slot) => RepairState::Unrepairable,
             Some((of, percent)) if of == slot => RepairState::Rewriting { percent },
             _ if candidate.is_some_and(|candidate| !candidate.is_best) => RepairState::Comparing,
             _ if damage.and_then(|damage| damage.hole_from(Offset::ZERO)).is_some() => RepairState::Waiting,

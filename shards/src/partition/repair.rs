@@ -1,0 +1,283 @@
+//! Decides the steps of one replica's repair (rules R40, R42 and R57). This module is pure.
+//!
+//! A *pass* tries each hole once. If holes are left, the next pass follows after a delay, or when something has changed
+//! that may help.
+//!
+//! A log is *stale* if it may hold records whose tombstones it can no longer get: they were in a hole, or behind its
+//! end, and the other logs have removed them. A stale follower *recopies* its segments from the leader, oldest first. Each
+//! new segment is written beside the old one and then takes its place, so the replica never has fewer records than before.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::removal::Removal;
+use crate::ids::Offset;
+use crate::marks::{self, Branch};
+use crate::time::Instant;
+
+/// The delay after the first pass that leaves holes. It doubles with each further one.
+pub(crate) const PASS_WAIT_MIN: Duration = Duration::from_millis(100);
+const PASS_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// What has come of a replica's attempts to get the records that it lacks.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Prognosis {
+    /// No other replica has them.
+    pub is_unrepairable: bool,
+    /// See [`Standing::is_beyond_repair`](crate::stream::Standing::is_beyond_repair).
+    pub is_beyond_repair: bool,
+}
+
+/// The replicas from which a log may be completed. Only a log that agrees with its leader's, or that is the best, has any.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Source {
+    None,
+    Leader,
+    Followers,
+}
+
+/// The log, as it is when a step is chosen.
+#[derive(Clone, Debug)]
+pub(crate) struct Facts<'a> {
+    pub offsets: Range<Offset>,
+    pub holes: &'a [Range<Offset>],
+    pub derived_end: Option<Offset>,
+    pub cleaned: Offset,
+    pub removal: Removal,
+    pub source: Source,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Step {
+    /// Nothing can be done until something changes.
+    Wait,
+    /// Writes the segment with the first hole from this offset on anew, and fetches only what it lacks.
+    Fill(Offset),
+    /// Fetches the whole segment with this offset.
+    Recopy(Offset),
+    /// The log that ended before removed tombstones is recopied, and may take what follows.
+    Resume,
+    EndPass,
+    Whole,
+}
+
+/// How the writing of a segment has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Rewritten {
+    Done,
+    /// Nobody supplied what the segment lacks.
+    InVain,
+    /// The log has changed meanwhile, or the disk failed.
+    Cancelled,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Phase {
+    #[default]
+    Idle,
+    /// Once the segment is written, all its records before `fetched_to` and all earlier ones are from another log.
+    Rewriting { fetched_to: Offset },
+}
+
+const RECOPYING: Phase = Phase::Rewriting { fetched_to: Offset(u64::MAX) };
+
+#[derive(Debug, Default)]
+pub(crate) struct Repair {
+    phase: Phase,
+    /// This pass has tried the holes before this offset.
+    from: Offset,
+    /// The number of passes in a row that have left holes.
+    passes: u32,
+    /// No pass begins before this time, so that passes in vain take a small share of the disk.
+    rests_until: Instant,
+    /// Whether every other replica has said in this pass that it lacks a range too.
+    is_hopeless: bool,
+    accepts_loss: bool,
+    is_deriving: bool,
+    /// Whether the log ends before tombstones that its leader may have removed.
+    pub ends_stale: bool,
+    /// The number of missing offsets when that was last logged.
+    pub logged: u64,
+}
+
+impl Repair {
+    pub fn rests_until(&self) -> Instant {
+        self.rests_until
+    }
+
+    pub fn accepts_loss(&self) -> bool {
+        self.accepts_loss
+    }
+
+    /// Begins a pass that gives up what no replica has.
+    pub fn accept_loss(&mut self, now: Instant) {
+        (self.accepts_loss, self.from, self.rests_until) = (true, Offset::ZERO, now);
+    }
+
+    fn is_stale(&self, log: &Facts<'_>) -> bool {
+        self.ends_stale
+            || (!self.accepts_loss
+                && log.removal.has_lost_tombstones(log.offsets.start, log.cleaned, log.holes))
+    }
+
+    /// Returns the offset from which the log is to be read now, for its producers and transactions. Call
+    /// [`Self::on_derived`] when that read has ended.
+    pub fn poll_derive(&mut self, log: &Facts<'_>) -> Option<Offset> {
+        let is_recopying = self.phase == RECOPYING || (self.is_stale(log) && log.source == Source::Leader);
+        let from = log.derived_end.filter(|from| !log.holes.iter().any(|hole| hole.contains(from)))?;
+        (!is_recopying && !std::mem::replace(&mut self.is_deriving, true)).then_some(from)
+    }
+
+    pub fn on_derived(&mut self) {
+        self.is_deriving = false;
+    }
+
+    pub fn next(&self, log: &Facts<'_>) -> Step {
+        if log.holes.is_empty() && !self.ends_stale {
+            return if log.derived_end.is_none() { Step::Whole } else { Step::Wait };
+        }
+        if log.source == Source::None || self.phase != Phase::Idle {
+            return Step::Wait;
+        }
+        if !self.is_stale(log) {
+            let has_untried = log.holes.iter().any(|hole| hole.end > self.from || hole.start >= self.from);
+            return if has_untried { Step::Fill(self.from) } else { Step::EndPass };
+        }
+        let from = log.removal.recopied.max(log.offsets.start);
+        match log.source {
+            Source::Leader if from >= log.offsets.end => Step::Resume,
+            Source::Leader if self.from <= from => Step::Recopy(from),
+            // A leader passes the lead on, and recopies as a follower.
+            _ => Step::EndPass,
+        }
+    }
+
+    /// Notes that the storage has begun `step`, which [`Self::next`] has just returned for `log`.
+    pub fn on_begun(&mut self, step: Step, log: &Facts<'_>) {
+        assert_eq!(self.phase, Phase::Idle, "one segment is written at a time");
+        assert_ne!(log.source, Source::None, "records come only from a log that agrees");
+        self.phase = match step {
+            Step::Recopy(_) => {
+                assert_eq!(
+                    log.source,
+                    Source::Leader,
+                    "only a leader is sure to have applied the tombstones"
+                );
+                marks::reach(Branch::RecopyBegins);
+                RECOPYING
+            }
+            Step::Fill(from) => {
+                assert!(!self.is_stale(log), "a filled hole would hide the lost tombstones");
+                marks::reach(Branch::RepairBegins);
+                let own_from = log.removal.recopied.max(log.offsets.start);
+                let first = log.holes.first().filter(|hole| from <= hole.start && hole.start <= own_from);
+                Phase::Rewriting { fetched_to: first.map_or(Offset::ZERO, |hole| hole.end) }
+            }
+            other => unreachable!("{other:?} writes no segment"),
+        };
+    }
+
+    /// Notes that every other replica lacks a range too.
+    pub fn on_hopeless(&mut self) {
+        self.is_hopeless = true;
+    }
+
+    /// Takes the end of the segment that ends at `end` and kept the disk busy for `took`. Returns the offset before which
+    /// all records are now from another log, and the time of the next step.
+    pub fn on_rewritten(
+        &mut self,
+        now: Instant,
+        outcome: Rewritten,
+        end: Offset,
+        took: Duration,
+    ) -> (Offset, Instant) {
+        // The segment was begun by an earlier repair if the log was whole for a moment.
+        let fetched_to = match std::mem::take(&mut self.phase) {
+            Phase::Rewriting { fetched_to } if outcome == Rewritten::Done => fetched_to.min(end),
+            _ => Offset::ZERO,
+        };
+        let (rest, again) = match outcome {
+            Rewritten::Done => (Duration::ZERO, Duration::ZERO),
+            Rewritten::InVain => {
+                self.from = end;
+                (took * 4, Duration::ZERO)
+            }
+            Rewritten::Cancelled => (took * 4, (took * 4).max(PASS_WAIT_MIN)),
+        };
+        marks::reach(if outcome == Rewritten::Done { Branch::RepairDone } else { Branch::RepairFails });
+        self.rests_until = now + if self.accepts_loss { again } else { rest.max(again) };
+        (fetched_to, now + again)
+    }
+
+    /// Returns whether every other replica has said that it lacks a range too, and the time of the next pass.
+    pub fn end_pass(&mut self, now: Instant) -> (bool, Instant) {
+        assert_eq!(self.phase, Phase::Idle, "a pass ends between segments");
+        let wait = PASS_WAIT_MIN.saturating_mul(1 << self.passes.min(20)).min(PASS_WAIT_MAX);
+        (self.from, self.passes, self.accepts_loss) = (Offset::ZERO, self.passes + 1, false);
+        self.rests_until = self.rests_until.max(now + PASS_WAIT_MIN);
+        (std::mem::take(&mut self.is_hopeless), self.rests_until.max(now + wait))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOLES: [Range<Offset>; 2] = [Offset(12)..Offset(13), Offset(31)..Offset(32)];
+
+    /// Returns a follower's log of 50 records, whose leader has removed tombstones up to 40.
+    fn log(cleaned: u64) -> Facts<'static> {
+        Facts {
+            offsets: Offset(0)..Offset(50),
+            holes: &HOLES,
+            derived_end: None,
+            cleaned: Offset(cleaned),
+            removal: Removal { removed: Offset(40), ..Removal::default() },
+            source: Source::Leader,
+        }
+    }
+
+    /// Carries out the next step, on a segment that ends at `end`.
+    fn rewrite(repair: &mut Repair, log: &mut Facts<'_>, outcome: Rewritten, end: u64) -> Step {
+        let step = repair.next(log);
+        repair.on_begun(step, log);
+        assert_eq!(repair.next(log), Step::Wait);
+        let (recopied, _) = repair.on_rewritten(Instant::ZERO, outcome, Offset(end), Duration::ZERO);
+        log.removal.recopied = log.removal.recopied.max(recopied);
+        step
+    }
+
+    #[test]
+    fn a_pass_tries_each_hole_once() {
+        let (mut repair, mut log) = (Repair::default(), log(40));
+        assert_eq!(rewrite(&mut repair, &mut log, Rewritten::InVain, 20), Step::Fill(Offset(0)));
+        assert_eq!(rewrite(&mut repair, &mut log, Rewritten::InVain, 40), Step::Fill(Offset(20)));
+        assert_eq!(repair.next(&log), Step::EndPass);
+        repair.end_pass(Instant::ZERO);
+        assert_eq!(repair.next(&log), Step::Fill(Offset(0)));
+    }
+
+    #[test]
+    fn a_hole_with_lost_tombstones_is_filled_only_after_all_before_it_is_recopied() {
+        let (mut repair, mut log) = (Repair::default(), log(20));
+        assert_eq!(repair.next(&Facts { source: Source::Followers, ..log.clone() }), Step::EndPass);
+        for from in [0, 10, 20, 30] {
+            assert_eq!(
+                rewrite(&mut repair, &mut log, Rewritten::Done, from + 10),
+                Step::Recopy(Offset(from))
+            );
+        }
+        assert_eq!(repair.next(&Facts { holes: &[], ..log }), Step::Whole);
+    }
+
+    #[test]
+    fn a_log_that_ends_before_removed_tombstones_resumes_once_it_is_recopied() {
+        let mut repair = Repair { ends_stale: true, ..Repair::default() };
+        let mut log =
+            Facts { offsets: Offset(5)..Offset(10), holes: &[], derived_end: Some(Offset(5)), ..log(0) };
+        assert_eq!(repair.poll_derive(&log), None);
+        assert_eq!(rewrite(&mut repair, &mut log, Rewritten::Cancelled, 10), Step::Recopy(Offset(5)));
+        assert_eq!(rewrite(&mut repair, &mut log, Rewritten::Done, 10), Step::Recopy(Offset(5)));
+        assert_eq!(repair.next(&log), Step::Resume);
+    }
+}

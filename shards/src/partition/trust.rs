@@ -1,0 +1,129 @@
+//! Whether a replica may be taken to have every committed record that it has acknowledged (rules R33 and R56). This module
+//! is pure.
+//!
+//! ```text
+//!             Damaged             Relinquishes                   Stored
+//! Unproven ─────────────► Suspect ─────────────► Relinquishing ─────────► Refilling
+//!    │                       │     (from any)          │                      │
+//!    └────── InSync, Won ────┴─────► Proven ◄──────────┴─── CaughtUp, Won ────┘
+//! ```
+//!
+//! A node that starts has left every ISR, so a return to one proves a replica. A replica that gives records up while it
+//! runs may still be in the ISR, which then proves nothing.
+
+use crate::marks::{self, Branch};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum Trust {
+    /// Its node has started, and the disk may have lost records without a trace.
+    #[default]
+    Unproven,
+    /// Recovery has found that it may lack records behind its end.
+    Suspect,
+    /// It is about to give up records, and waits for the checkpoint with this number, which says so.
+    Relinquishing(u64),
+    /// It may have given up records, and its disk says so.
+    Refilling,
+    Proven,
+    /// It leads without records that may have been committed, because an operator has said so.
+    LossAccepted,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Transition {
+    /// Recovery reports damage.
+    Damaged,
+    /// It has to give up records. The checkpoint with this number will make that known after a restart.
+    Relinquishes(u64),
+    /// That checkpoint is complete.
+    Stored,
+    /// The metadata has it in an ISR.
+    InSync,
+    /// It has all that its leader had committed when that accepted the subscription.
+    CaughtUp,
+    /// It has won a comparison, or leads without needing one.
+    Won,
+    /// It has won a comparison that an operator has ended.
+    WonByOperator,
+    /// An operator has accepted its loss, and it passes the lead on.
+    Excused,
+    /// Another replica leads.
+    Follows,
+}
+
+impl Trust {
+    pub fn is_proven(self) -> bool {
+        matches!(self, Self::Proven | Self::LossAccepted)
+    }
+
+    /// Whether the replica knows that it may lack committed records. It then leads only if others confirm its log.
+    pub fn is_suspect(self) -> bool {
+        self == Self::Suspect || self.must_catch_up()
+    }
+
+    pub fn must_catch_up(self) -> bool {
+        matches!(self, Self::Relinquishing(_) | Self::Refilling)
+    }
+
+    #[must_use]
+    pub fn after(self, transition: Transition) -> Self {
+        let next = match transition {
+            Transition::Damaged => {
+                assert_eq!(self, Self::Unproven, "a replica that may be in an ISR relinquishes");
+                Self::Suspect
+            }
+            Transition::Relinquishes(checkpoint) => {
+                assert!(!self.must_catch_up(), "a replica relinquishes once until it has caught up");
+                marks::reach(Branch::Relinquishes);
+                Self::Relinquishing(checkpoint)
+            }
+            Transition::Stored => {
+                assert!(matches!(self, Self::Relinquishing(_)), "only a replica that waits is told");
+                marks::reach(Branch::RelinquishingStored);
+                Self::Refilling
+            }
+            Transition::CaughtUp => {
+                assert!(self.must_catch_up(), "any other replica is proven by the ISR");
+                marks::reach(Branch::Refilled);
+                Self::Proven
+            }
+            Transition::InSync if self.must_catch_up() || self.is_proven() => self,
+            Transition::Won if self.is_proven() => self,
+            Transition::InSync | Transition::Won => Self::Proven,
+            Transition::WonByOperator => Self::LossAccepted,
+            Transition::Excused if self.is_suspect() => Self::Unproven,
+            Transition::Follows if self == Self::LossAccepted => Self::Proven,
+            Transition::Excused | Transition::Follows => self,
+        };
+        if self == Self::Suspect && next.is_proven() {
+            marks::reach(Branch::SuspectProven);
+        }
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Transition::*;
+    use super::*;
+
+    fn after(transitions: &[Transition]) -> Trust {
+        transitions.iter().fold(Trust::default(), |trust, &transition| trust.after(transition))
+    }
+
+    #[test]
+    fn the_isr_proves_a_replica_that_has_started_but_not_one_that_has_given_up_records() {
+        assert!(after(&[InSync]).is_proven());
+        assert!(after(&[Damaged, InSync]).is_proven());
+        assert!(after(&[InSync, Relinquishes(3), InSync]).is_suspect());
+        assert!(after(&[InSync, Relinquishes(3), Stored, InSync, Follows]).is_suspect());
+        assert!(after(&[InSync, Relinquishes(3), Stored, CaughtUp]).is_proven());
+    }
+
+    #[test]
+    fn an_accepted_loss_holds_for_as_long_as_the_replica_leads() {
+        assert_eq!(after(&[Damaged, WonByOperator, InSync, Won]), Trust::LossAccepted);
+        assert_eq!(after(&[Damaged, WonByOperator, Follows]), Trust::Proven);
+        assert_eq!(after(&[Damaged, Excused]), Trust::Unproven);
+    }
+}

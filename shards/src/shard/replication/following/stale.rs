@@ -1,0 +1,100 @@
+//! What a follower does about the tombstones that its leader may have removed (rules R40, R57 and R58).
+
+use super::super::Replication;
+use super::super::bursts::Kind;
+use crate::ids::{ConnId, Offset};
+use crate::log::Slot;
+use crate::marks::{self, Branch};
+use crate::shard::replicas::Replicas;
+use crate::stream::Handle;
+
+impl Replication {
+    /// Takes the offset below which the leader's log may lack tombstones and markers. Returns whether the subscription
+    /// goes on. Otherwise it has ended, and is made again.
+    pub(super) fn on_leader_removed(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        (conn, handle): (ConnId, Handle),
+        removed: Offset,
+    ) -> bool {
+        let partition = &mut replicas.partitions[slot];
+        let (start, end) = (partition.log_start(), partition.log_end());
+        // The log holds records whose tombstones and markers it would never get.
+        let ends_stale = start < end && end < removed && partition.removal.applied < removed;
+        if start == end {
+            let is_news = removed > partition.removal.applied.max(start);
+            (partition.removal.removed, partition.removal.applied) = (removed, removed);
+            partition.removal.removable = partition.removal.removable.min(removed);
+            if is_news {
+                self.store_removal(replicas, slot);
+            }
+        }
+        replicas.partitions[slot].removal.on_removed(removed);
+        let at_once = if ends_stale && !self.peer_can(conn, |peer| peer.vetoes) {
+            self.empty_stale(replicas, slot, removed)
+        } else if self.set_ends_stale(slot, ends_stale) {
+            if ends_stale {
+                marks::reach(Branch::LogEndsStale);
+                let name = replicas.named(replicas.partitions[slot].id);
+                self.log_event(Kind::Emptied, format_args!(
+                    "{name}: copying the log anew, which ends at {end}: the leader may have removed tombstones up to {removed}"
+                ));
+            }
+            // The leader sends no records to a subscription that says it is stale.
+            true
+        } else if self.is_storing_removal(replicas, slot) {
+            false
+        } else {
+            return true;
+        };
+        self.unsubscribe(conn, handle);
+        self.resubscribe(slot, at_once);
+        false
+    }
+
+    /// Has the follower take no records until a checkpoint says which tombstones they lack.
+    fn store_removal(&mut self, replicas: &mut Replicas, slot: Slot) {
+        marks::reach(Branch::CopyLacksTombstones);
+        self.following.storing.insert(slot, replicas.storage.checkpoint_soon());
+    }
+
+    pub(in super::super) fn is_storing_removal(&self, replicas: &Replicas, slot: Slot) -> bool {
+        self.following
+            .storing
+            .get(&slot)
+            .is_some_and(|&checkpoint| !replicas.storage.has_checkpoint(checkpoint))
+    }
+
+    /// Lets a log that ended before removed tombstones take records again, now that it is recopied. Returns `false` if it
+    /// must ask again.
+    pub(in super::super) fn resume_recopied(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
+        // A crash before the next checkpoint leaves the log empty.
+        if !self.relinquish(replicas, slot) || !replicas.storage.void_entries(self.now, slot) {
+            return false;
+        }
+        marks::reach(Branch::StaleLogResumes);
+        let removal = &mut replicas.partitions[slot].removal;
+        removal.on_applied(removal.removed);
+        self.store_removal(replicas, slot);
+        self.set_ends_stale(slot, false);
+        let (conn, handle) = self.subscription(slot).expect("the log was recopied from its leader");
+        self.unsubscribe(conn, handle);
+        self.resubscribe(slot, false);
+        true
+    }
+
+    /// Empties a stale log whose leader is too old to wait for its recopying. Returns whether it did.
+    fn empty_stale(&mut self, replicas: &mut Replicas, slot: Slot, removed: Offset) -> bool {
+        let partition = &replicas.partitions[slot];
+        let (id, start, end) = (partition.id, partition.log_start(), partition.log_end());
+        if !self.relinquish(replicas, slot) || !self.cut(replicas, slot, start) {
+            return false;
+        }
+        let name = replicas.named(id);
+        self.log_event(Kind::Emptied, format_args!(
+            "{name}: emptying the log, which ends at {end}: the leader may have removed tombstones up to {removed}"
+        ));
+        true
+    }
+}

@@ -1,0 +1,204 @@
+//! Tests of a second fault during the answer to a first.
+
+use super::cluster::*;
+use super::harm::*;
+use super::skipping::with_a_stale_log;
+use super::world::*;
+use super::*;
+use crate::marks::{self, Branch};
+use crate::repair::Directive;
+
+const TABLE: [&str; 8] = ["a=1st", "b=2nd", "c=3rd", "d=4th", "e=5th", "f=6th", "g=7th", "h=8th"];
+
+/// Returns a compacted partition whose keys lie in several segments, and whose replicas have stored how far they are.
+fn compacted() -> World {
+    let mut world = World::new(Kept::Compacted, 0);
+    TABLE.into_iter().for_each(|text| world.write(text));
+    world.churn();
+    world.churn();
+    world.verify(&ALL);
+    world
+}
+
+/// Calls `then` with the cluster of `begin` at and after each step that reaches a mark. `through` must be among those.
+fn at_each_step(begin: impl Fn() -> World, through: Branch, then: impl Fn(&mut World)) {
+    let (mut world, mut changes, mut steps) = (begin(), Vec::new(), 0);
+    marks::take().for_each(drop);
+    let mut reached = Vec::new();
+    world.pass_until(10 * SECOND, |_| {
+        steps += 1;
+        let before = reached.len();
+        reached.extend(marks::take());
+        if reached.len() > before {
+            changes.extend([steps, steps + 1]);
+        }
+        false
+    });
+    assert!(reached.contains(&through), "{reached:?}");
+    changes.dedup();
+    for mut left in changes {
+        println!("after {left} steps");
+        let mut world = begin();
+        assert!(world.pass_until(10 * SECOND, |_| {
+            left -= 1;
+            left == 0
+        }));
+        then(&mut world);
+    }
+}
+
+fn with_two_holes() -> World {
+    let mut world = compacted();
+    [TABLE[1], TABLE[7]].into_iter().for_each(|text| world.harm_segment(B, text, Harm::Record));
+    world.direct(B, Directive::Verify);
+    world
+}
+
+#[test]
+fn two_holes_on_a_follower_and_the_death_of_its_leader_cost_no_key() {
+    at_each_step(with_two_holes, Branch::RepairDone, |world| {
+        world.crash(&[A]);
+        // A leader that has added a record does not step back by itself.
+        let _ = world.produce(Acks::Leader, keyed("z=0"));
+        world.pass(5 * SECOND);
+        world.start_up(&[A]);
+        world.assert_table(&TABLE);
+    });
+}
+
+#[test]
+fn a_second_hole_is_no_reason_to_copy_the_log_anew_even_after_a_restart() {
+    for restarts in [false, true] {
+        let mut world = with_two_holes();
+        marks::take().for_each(drop);
+        assert!(world.pass_until(SECOND, |_| marks::take().any(|branch| branch == Branch::RepairDone)));
+        let mut fetched_bytes = 0;
+        if restarts {
+            world.cut_off(B);
+            world.pass(SECOND);
+            fetched_bytes = world.repair_stats(B).fetched_bytes;
+            world.crash(&[B]);
+            world.cut_off.clear();
+            world.start_up(&[B]);
+        }
+        world.verify(&[B]);
+        assert_eq!(fetched_bytes + world.repair_stats(B).fetched_bytes, 2 * keyed(TABLE[0]).len() as u64);
+        world.assert_table(&TABLE);
+    }
+}
+
+/// Returns a cluster in which B has a hole where a tombstone was that only the others have applied.
+fn with_a_lost_tombstone() -> World {
+    let mut world = World::new(Kept::Compacted, 0);
+    world.uncompacted.insert(B);
+    world.publish();
+    TABLE.into_iter().chain(["k=deleted"]).chain(["z=0"; 5]).for_each(|text| world.write(text));
+    let batch = BatchBuilder::new().record(1000, Some(b"k"), None);
+    world.produce(Acks::All, batch.record(1000, Some(b"m"), Some(b"m=beside")).build()).unwrap();
+    world.churn();
+    world.churn();
+    world.verify(&ALL);
+    world.crash(&[B]);
+    world.reassign(&[A, C]);
+    world.pass(3 * SECOND);
+    assert!(!world.consume().unwrap().contains(&"k=".into()));
+    world.reassign(&ALL);
+    world.start_up(&[B]);
+    world.pass(3 * SECOND);
+    world.harm_segment(B, "m=beside", Harm::Record);
+    world.direct(B, Directive::Verify);
+    world
+}
+
+#[test]
+fn a_log_that_is_recopied_survives_a_crash_of_any_node_at_any_step() {
+    let table: Vec<&str> = TABLE.into_iter().chain(["m=beside"]).collect();
+    for down in [&[A][..], &[B], &[C, A, B]] {
+        at_each_step(with_a_lost_tombstone, Branch::RecopyBegins, |world| {
+            world.crash(down);
+            if down.len() < ALL.len() {
+                world.pass(2 * SECOND);
+            }
+            world.start_up(down);
+            world.pass(2 * SECOND);
+            world.verify(&[B]);
+            world.assert_table(&table);
+        });
+    }
+}
+
+#[test]
+fn a_log_that_is_recopied_supplies_what_all_others_lack() {
+    let mut world = with_a_lost_tombstone();
+    [A, C].into_iter().for_each(|node| world.harm_segment(node, TABLE[2], Harm::Record));
+    world.pass(5 * SECOND);
+    world.verify(&ALL);
+    world.assert_table(&TABLE.into_iter().chain(["m=beside"]).collect::<Vec<_>>());
+}
+
+fn with_a_stale_log_that_returns() -> World {
+    let mut world = with_a_stale_log(&[A, B]);
+    world.reassign(&ALL);
+    // C takes its first step only when the test lets it.
+    world.cut_off.insert(C);
+    world.start_up(&[C]);
+    world.cut_off.clear();
+    world
+}
+
+#[test]
+fn a_log_that_ends_before_removed_tombstones_brings_no_key_back_after_a_crash_at_any_step() {
+    for has_checkpoint in [true, false] {
+        at_each_step(with_a_stale_log_that_returns, Branch::StaleLogResumes, |world| {
+            world.crash(&[C]);
+            world.files(C).retain(|file, _| has_checkpoint || *file != FileName::Checkpoint);
+            world.start_up(&[C]);
+            world.pass(5 * SECOND);
+            world.assert_table(&["a=kept", "p=committed"]);
+        });
+    }
+}
+
+#[test]
+fn such_a_log_keeps_its_records_until_it_is_recopied() {
+    let mut world = with_a_stale_log(&[A, B]);
+    [A, B].into_iter().for_each(|node| world.harm_segment(node, "a=kept", Harm::Record));
+    world.reassign(&ALL);
+    world.start_up(&[C]);
+    world.pass(5 * SECOND);
+    world.verify(&ALL);
+    world.assert_table(&["a=kept", "p=committed"]);
+}
+
+#[test]
+fn for_an_older_leader_such_a_log_is_emptied_and_then_does_not_lead_alone() {
+    let mut world = with_a_stale_log(&[A, B]);
+    world.before_level_10 = [A].into();
+    world.reassign(&ALL);
+    world.start_up(&[C]);
+    assert!(world.pass_until(5 * SECOND, |cluster| cluster.ends(C, 0).2 == 0));
+    world.crash(&[A, B, C]);
+    world.start_up(&[C]);
+    world.lead(C);
+    world.pass(2 * WAIT);
+    assert!(!world.replica(C, 0).is_leader());
+    world.start_up(&[A, B]);
+    world.assert_table(&["a=kept", "p=committed"]);
+}
+
+#[test]
+fn a_replica_that_copied_a_compacted_log_knows_so_after_a_restart() {
+    for go_down in [World::crash, World::stop] {
+        let mut world = with_a_stale_log(&[A]);
+        world.uncompacted.insert(B);
+        world.reassign(&[A, B]);
+        world.pass(3 * SECOND);
+        world.lead(B);
+        world.reassign(&[B]);
+        go_down(&mut world, &[B]);
+        world.start_up(&[B]);
+        world.reassign(&ALL);
+        world.start_up(&[C]);
+        world.assert_table(&["a=kept", "p=committed"]);
+    }
+}
