@@ -15,7 +15,7 @@ use super::action::Action;
 use super::change::{Change, Changed, Unchanged};
 use super::facts::{Facts, Tenure};
 use super::requests::{self, Loss, Removal, Replacement};
-use super::{Admission, DEAD_AFTER, Step, View, next};
+use super::{Admission, DEAD_AFTER, HEARD_WITHIN, Step, View, next};
 use crate::forming::wire::Joining;
 use crate::forming::{ClusterId, Member};
 use crate::liveness::Heard;
@@ -76,6 +76,8 @@ pub struct Roster {
     /// The change of the members that is under way.
     step: Option<Ticket>,
     has_handed_over: bool,
+    /// The sets of voters that are wanted next, and since when.
+    wanted: BTreeMap<BTreeSet<NodeId>, Instant>,
     /// The nodes that are to leave the Raft group. The metadata already says so.
     leaving: BTreeSet<NodeId>,
     pending: BTreeMap<Ticket, Pending>,
@@ -93,6 +95,7 @@ impl Roster {
             tenure: None,
             step: None,
             has_handed_over: false,
+            wanted: BTreeMap::new(),
             leaving: BTreeSet::new(),
             pending: BTreeMap::new(),
             ticket_last: 0,
@@ -170,6 +173,7 @@ impl Roster {
         if term != self.tenure.as_ref().map(|tenure| tenure.term) {
             self.tenure = term.map(|term| Tenure::new(term, facts.now));
             (self.step, self.has_handed_over) = (None, false);
+            self.wanted.clear();
             self.leaving.clear();
             let ended = self.pending.iter().filter(|(_, pending)| !matches!(pending, Pending::Transfer(_)));
             for ticket in Vec::from_iter(ended.map(|(ticket, _)| *ticket)) {
@@ -204,10 +208,14 @@ impl Roster {
                 Some(Step::Remove(node)) => Some(Action::Remove(node)),
                 None => None,
             };
-            action.into_iter().for_each(|action| self.act(action));
+            action.into_iter().for_each(|action| self.act_if_answered(facts, action));
         }
         // The controller moves the replicas off a node that is not listed, so one that is being replaced stays listed.
         let mut silent: BTreeMap<NodeId, Duration> = self.replaced().map(|node| (node, DEAD_AFTER)).collect();
+        // A node can register while its replacement takes it out of the group. Nothing else would fence it.
+        let unfenced =
+            facts.image.nodes.values().filter(|info| !info.fenced && !view.nodes.contains_key(&info.id));
+        silent.extend(unfenced.map(|info| (info.id, DEAD_AFTER)));
         silent.extend(view.nodes.iter().map(|(node, seen)| (*node, seen.silent)));
         let heard = Heard { patience: self.patience, silent: silent.into_iter().collect() };
         self.outputs.push_back(Output::Heard(heard));
@@ -282,7 +290,7 @@ impl Roster {
                     *loss = None;
                     self.outputs.push_back(Output::Record(ticket, *node, NodeChange::ReplaceDisk));
                 }
-                Some(Replacement::Act(action)) if !is_busy => self.act(action),
+                Some(Replacement::Act(action)) if !is_busy => self.act_if_answered(facts, action),
                 _ => {}
             }
         }
@@ -312,6 +320,31 @@ impl Roster {
         }
         if let Some(error) = error {
             tracing::warn!("changing the members of the metadata log failed, retrying: {error}");
+        }
+    }
+
+    /// Begins a step. One that changes the voters waits until a majority of the new ones have answered since it was first
+    /// wanted; a later look repeats it. An earlier answer is not enough: that voter may have lost its disk since, and
+    /// then neither this change nor any after it could be committed.
+    fn act_if_answered(&mut self, Facts { now, log, .. }: Facts<'_>, action: Action) {
+        let voters: BTreeSet<NodeId> = match &action {
+            Action::SetVoters(voters) => voters.clone(),
+            Action::Remove(out) if log.members[out].votes => log
+                .members
+                .iter()
+                .filter(|(id, member)| member.votes && *id != out)
+                .map(|(id, _)| *id)
+                .collect(),
+            _ => return self.act(action),
+        };
+        self.wanted.retain(|_, since| now.since(*since) < HEARD_WITHIN);
+        let waited = now.since(*self.wanted.entry(voters.clone()).or_insert(now));
+        let has_answered = |id: &&NodeId| {
+            **id == self.me.node || log.members[*id].silent.is_some_and(|silent| silent < waited)
+        };
+        if voters.iter().filter(has_answered).count() * 2 > voters.len() {
+            self.wanted.clear();
+            self.act(action);
         }
     }
 

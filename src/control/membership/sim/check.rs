@@ -7,7 +7,7 @@ use highwater_metadata::image::DiskId;
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
-use super::{Planted, TICK, TOPIC, World};
+use super::{Planted, TICK, TOPIC, Work, World};
 use crate::membership::change::Change;
 use crate::membership::roster::REPLACE_TIME_MAX;
 use crate::membership::{Action, DEAD_AFTER, HEARD_WITHIN, Ticket, VACANT};
@@ -18,6 +18,8 @@ pub(super) enum Broken {
     ForgottenVotes,
     /// The leader chose voters of whom it knew half to be dead.
     DeadMajority,
+    /// Half of the voters have lost their disks, although no loss exceeded the budget: the leader chose them afterwards.
+    LostMajority,
     /// The leader took out a member that no operator had dismissed, unless it was silent and to be replaced.
     RemovedUnasked,
     /// A node that had lost its partition logs leads a partition without having copied it.
@@ -38,6 +40,8 @@ pub(super) struct Checker {
     members: BTreeMap<NodeId, (DiskId, Instant)>,
     /// The disks that the leader was seen taking out.
     taken_out: BTreeSet<DiskId>,
+    /// The disks whose loss exceeded the budget.
+    over_budget: BTreeSet<DiskId>,
     pub vacancies_filled: u64,
 }
 
@@ -87,6 +91,40 @@ impl World {
         ensure(alive * 2 > voters.len(), Broken::DeadMajority)
     }
 
+    /// Notes whether the loss of the node's disk exceeds the budget, which is fewer than half of the voters. That holds
+    /// for the voters of now, for those of a step under way, and for those that stay once the others have left.
+    pub(super) fn on_disk_lost(&mut self, node: NodeId) {
+        let is_asked_out = |voter: &NodeId| {
+            let requests = [Change::Remove, Change::RemoveByForce, Change::Replace].map(|ask| ask(*voter));
+            self.dismissed.contains(voter) || self.checker.open.values().any(|(it, _)| requests.contains(it))
+        };
+        let staying = self.log.voters().filter(|voter| !is_asked_out(voter)).collect();
+        let under_way = self.jobs.iter().filter_map(|job| match &job.work {
+            Work::Act(_, Action::SetVoters(voters)) => Some(voters.clone()),
+            Work::Act(_, Action::Remove(out)) => Some(self.log.voters().filter(|it| it != out).collect()),
+            _ => None,
+        });
+        let seated = self.seated();
+        let is_lost = |voters: BTreeSet<NodeId>| {
+            voters.contains(&node) && voters.intersection(&seated).count() * 2 <= voters.len()
+        };
+        if !self.log.has_majority(&seated) || under_way.chain([staying]).any(is_lost) {
+            self.checker.over_budget.extend(self.log.members.get(&node));
+        }
+    }
+
+    /// Returns whether a majority of the voters have their disks. Only faults beyond the budget may end that.
+    pub(super) fn check_majority(&self) -> Result<bool, Broken> {
+        let has_majority = self.log.has_majority(&self.seated());
+        let is_cause = |voter| self.checker.over_budget.contains(&self.log.members[&voter]);
+        ensure(has_majority || self.log.voters().any(is_cause), Broken::LostMajority)?;
+        Ok(has_majority)
+    }
+
+    fn seated(&self) -> BTreeSet<NodeId> {
+        self.hosts.keys().copied().filter(|node| self.is_seated(*node)).collect()
+    }
+
     pub(super) fn on_answer(&mut self, at: NodeId, ticket: Ticket, is_done: bool) -> Result<(), Broken> {
         let (change, asked) = self.checker.open.remove(&(at, ticket)).ok_or(Broken::Unanswered)?;
         match change {
@@ -106,7 +144,7 @@ impl World {
     }
 
     pub(super) fn check_state(&mut self) -> Result<(), Broken> {
-        let Checker { members, taken_out, vacancies_filled, open } = &mut self.checker;
+        let Checker { members, taken_out, vacancies_filled, open, .. } = &mut self.checker;
         members.retain(|node, _| self.log.members.contains_key(node));
         for (node, disk) in &self.log.members {
             let known = members.entry(*node).or_insert((*disk, self.now));
