@@ -8,6 +8,7 @@
 //! - `connect` and `context`: addresses and credentials
 //! - `admin`: HTTP requests to the admin port
 //! - `damage`: damaged replicas, with `log verify` and `partition accept-loss`
+//! - `set_aside`: committed records that no log has, with `log set-aside`
 //! - `values`: argument parsers
 //! - `output`: tables, JSON and error messages
 
@@ -32,6 +33,7 @@ mod progress;
 mod rotation;
 mod serve;
 mod service;
+mod set_aside;
 mod supervisor;
 #[cfg(test)]
 mod tests;
@@ -122,7 +124,7 @@ pub enum Command {
     /// Restore a node or the metadata from a backup, or a cluster from its bucket
     #[command(subcommand, after_help = backup::HELP)]
     Restore(RestoreCommand),
-    /// Inspect the log's files on disk, or have the running nodes check and repair them
+    /// Inspect the log's files on disk, have the running nodes check them, or export records that were set aside
     #[command(subcommand)]
     Log(LogCommand),
     /// Check this host, tune its kernel for a node, or measure its disk

@@ -8,6 +8,7 @@ use highwater_shards::log::disk::FolderName;
 use highwater_shards::repair::{DamagedReplica, RepairState, RepairStats};
 use serde::{Deserialize, Serialize};
 
+use super::set_aside::Inventory;
 use crate::metadata::image::Image;
 use crate::text::command;
 
@@ -25,6 +26,8 @@ pub struct Survey {
     pub replicas: Vec<Finding>,
     /// The number of damaged replicas that are left out, because each shard lists only its first ones.
     pub unlisted: u64,
+    /// `None` in the answer of an older release.
+    pub set_aside: Option<Inventory>,
 }
 
 /// One node's answer.

@@ -50,6 +50,8 @@ mod reserve;
 mod reshard;
 #[cfg(feature = "metrics")]
 pub(crate) mod restore;
+#[cfg(feature = "metrics")]
+pub(crate) mod set_aside;
 #[cfg(feature = "node")]
 mod shards;
 #[cfg(feature = "node")]

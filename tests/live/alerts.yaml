@@ -18,7 +18,7 @@ tests:
       - { series: 'highwater_damaged_replicas{job="c",instance="n"}', values: 0x10 1x60 }
       - { series: 'highwater_unrepairable_replicas{job="c",instance="n"}', values: 0x10 1x60 }
       - { series: 'highwater_comparing_replicas{job="c",instance="n"}', values: 0x10 1x60 }
-      - { series: 'highwater_set_aside_offsets_total{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_set_aside_folders{job="c",instance="n"}', values: 0x10 1x60 }
       - { series: 'highwater_disk_free_bytes{job="c",instance="n"}', values: 50x10 5x60 }
       - { series: 'highwater_disk_bytes{job="c",instance="n"}', values: 100x70 }
       - { series: 'highwater_bucket_has_problem{job="c",instance="n"}', values: 0x10 1x60 }

@@ -12,11 +12,11 @@ use crate::cluster::Fleet;
 use crate::node::{Home, Node, http_get, wait_for, without_own_settings};
 
 const VALUES: [&str; 3] = ["the-first-record", "the-second-record", "the-third-record"];
-const REFUSED: i32 = 1;
-const DAMAGED: i32 = 6;
+pub const REFUSED: i32 = 1;
+pub const DAMAGED: i32 = 6;
 
 /// Runs a command against the node of `home`. Returns its exit status, and what it printed.
-fn run_with(home: &Home, line: &str, input: &str) -> (i32, String) {
+pub fn run_with(home: &Home, line: &str, input: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_highwater"));
     without_own_settings(&mut command);
     command
@@ -33,7 +33,7 @@ fn run_with(home: &Home, line: &str, input: &str) -> (i32, String) {
 }
 
 #[track_caller]
-fn ends(home: &Home, line: &str, status: i32, words: &str) {
+pub fn ends(home: &Home, line: &str, status: i32, words: &str) {
     let (ended, said) = run_with(home, line, "");
     assert!(
         ended == status && said.contains(words),

@@ -52,6 +52,7 @@ mod restart;
 mod restore;
 mod rust_client;
 mod services;
+mod set_aside;
 mod shards;
 mod start;
 mod tls;

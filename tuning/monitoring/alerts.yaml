@@ -63,7 +63,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "A replica outside the ISR became leader, so acknowledged records may be lost."
-          description: "Other replicas save what it lacks in partitions/*.set-aside. Have producers send again what they sent before the election."
+          description: "Other replicas set aside what it lacks when they return: see `highwater log set-aside list`. If none returns, have producers send it again."
       - alert: HighwaterDamagedRecords
         expr: increase(highwater_damaged_batches_total[1h]) > 0 or increase(highwater_repairs_total[1h]) > 0
         labels: { severity: warning }
@@ -92,11 +92,11 @@ groups:
           summary: "{{ $value }} partitions are not served, because their elected replica waits for the logs of others."
           description: "`highwater cluster status` names the nodes to start."
       - alert: HighwaterRecordsSetAside
-        expr: sum by (job, instance) (highwater_set_aside_offsets_total) > 0
+        expr: highwater_set_aside_folders > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} had committed records that their leader lacked."
-          description: "It saved them in partitions/*.set-aside, which `highwater log inspect DATA_DIR` lists. A restart ends this alert."
+          summary: "{{ $labels.instance }} has set aside committed records that no log has."
+          description: "`highwater log set-aside list` shows them. This alert lasts until `export` has written them into a topic, or `discard` has deleted them."
       - alert: HighwaterDiskFilling
         expr: highwater_disk_free_bytes / highwater_disk_bytes < 0.1
         for: 5m

@@ -106,7 +106,7 @@ impl fmt::Display for SegmentName {
 }
 
 /// The bit of a partition index that names the folder for records that were set aside. No partition has it.
-pub(super) const ASIDE: u32 = 1 << 31;
+pub(crate) const ASIDE: u32 = 1 << 31;
 
 /// The name of a partition's folder, displayed as `<topic id>-<partition index>`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

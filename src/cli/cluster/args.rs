@@ -15,7 +15,7 @@ use crate::cli::values::{host_port, key_and_value};
 pub enum ClusterCommand {
     /// Show the nodes, the voters and the metadata leader
     Status(AdminArgs),
-    /// Wait until all nodes are up and all replicas are in sync
+    /// Wait until all nodes are up and all replicas are in sync; then fail with status 6 if records are set aside
     Wait(AdminArgs),
     /// Make a node join an existing cluster; the node must not be in a cluster yet
     Join(JoinArgs),

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use crate::cli::admin::{Admin, Client, LOOK_AGAIN, change, report};
 use crate::cli::output::{count, pretty, print, printable, refused};
 use crate::cli::progress::step;
-use crate::cli::{AdminArgs, ClusterCommand, RemoveArgs, damage};
+use crate::cli::{AdminArgs, ClusterCommand, RemoveArgs, damage, set_aside};
 use crate::error::Failure;
 use crate::runtime::damage::Finding;
 use status::Status;
@@ -75,14 +75,18 @@ fn status(node: &mut dyn Admin, args: &AdminArgs, out: &mut dyn Write) -> Result
         if survey.unlisted > 0 {
             text += &format!("and {}\n", count(survey.unlisted, "more damaged replica"));
         }
+        text.extend(survey.set_aside.as_ref().map(set_aside::render));
         value["damage"] = json!(survey);
     }
     print(out, &if args.json { pretty(&value) } else { text })
 }
 
-/// Describes a damaged replica whose repair may need the files of node `id`.
+/// Describes records that node `id` has set aside, or a damaged replica whose repair may need its files.
 fn needs_files_of(node: &mut dyn Admin, id: u32) -> Option<String> {
     let survey = damage::look_if_known(node).ok()??;
+    if let Some(folder) = survey.set_aside.iter().flat_map(|all| &all.folders).find(|it| it.node.0 == id) {
+        return Some(printable(&folder.summary()));
+    }
     let needs = |it: &&Finding| it.node.0 != id && it.is_damaged() && it.replicas.contains(&NodeId(id));
     let summary = survey.replicas.iter().find(needs)?.summary();
     Some(printable(&format!("{summary}, and node {id} may have the only good copy")))
@@ -107,7 +111,9 @@ fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Resul
     if *force {
         warn_if_needed(node, id);
     } else if let Some(why) = needs_files_of(node, id) {
-        return Err(refused(format!("{why}: remove it once `highwater cluster status` shows no damage")));
+        return Err(refused(format!(
+            "{why}: remove it once `highwater cluster status` shows no damage and nothing set aside"
+        )));
     }
     let body = json!({ "node": id, "force": force });
     let mut done = change(node, "/cluster/remove", &body)?;

@@ -6,25 +6,37 @@ use super::status::{Node, Status};
 use crate::cli::admin::{self, report};
 use crate::cli::output::{count, printable, refused};
 use crate::cli::progress::Progress;
-use crate::cli::{AdminArgs, damage, moves, topic};
+use crate::cli::{AdminArgs, damage, moves, set_aside, topic};
 use crate::client::Client;
 use crate::config::HostPort;
 use crate::error::{ExitStatus, Failure};
 use crate::runtime::damage::{Next, Silence};
+use crate::runtime::set_aside::Inventory;
 
 /// The lowest feature level at which nodes accept operator commands (`/nodes/order`) and serve `/cluster/moving`.
 pub(super) const ORDERS_LEVEL: u16 = 5;
 
 pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let status = wait_until_whole(admin, None, admin.timeout_s.into())?;
-    report(out, admin, &format!("{} up, and all replicas in sync", count(status.nodes.len(), "node")))
+    let (status, aside) = wait(admin, None, admin.timeout_s.into())?;
+    let whole = format!("{} up, and all replicas in sync", count(status.nodes.len(), "node"));
+    // Waiting does not help here. The status tells scripts that they may restart a node all the same.
+    if let Some(first) = aside.folders.first() {
+        let why = format!("{whole}, but {}; {}", printable(&first.summary()), set_aside::advice(first));
+        return Err(Failure::new(ExitStatus::Damaged, why));
+    }
+    report(out, admin, &whole)
 }
 
+/// Waits until a node can be restarted. Records that are set aside do not hold that up, because their files stay.
 pub(super) fn wait_until_whole(
     admin: &AdminArgs,
     restarted: Option<&Node>,
     seconds: u64,
 ) -> Result<Status, Failure> {
+    Ok(wait(admin, restarted, seconds)?.0)
+}
+
+fn wait(admin: &AdminArgs, restarted: Option<&Node>, seconds: u64) -> Result<(Status, Inventory), Failure> {
     let mut progress = Progress::new();
     loop {
         match check_whole(admin, restarted) {
@@ -36,11 +48,11 @@ pub(super) fn wait_until_whole(
     }
 }
 
-/// Returns the cluster's status if all nodes are up and all replicas are in sync and whole. Fails otherwise.
+/// Returns the cluster's status and what is set aside, if all nodes are up and all replicas are in sync and whole.
 ///
 /// `restarted` may hold a node as it was before a restart. The check then also fails until that node's incarnation
 /// number has increased.
-fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<Status, Failure> {
+fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<(Status, Inventory), Failure> {
     let status: Status = admin.get("/cluster")?;
     if let Some(why) = &status.forming {
         return Err(refused(format!("in no cluster yet: {}", printable(why))));
@@ -58,16 +70,18 @@ fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<Status, Fa
     }
     let behind = under_replicated(admin, &status)?;
     // Damage comes first, because it can be why replicas are out of sync.
-    check_damage(admin)?;
+    let aside = check_damage(admin)?;
     match behind {
-        0 => Ok(status),
+        0 => Ok((status, aside)),
         _ => Err(refused(format!("a replica is out of sync in {}", count(behind, "partition")))),
     }
 }
 
-/// Fails while a replica is damaged, or is elected and does not lead yet.
-fn check_damage(admin: &AdminArgs) -> Result<(), Failure> {
-    let Some(survey) = damage::look_if_known(&mut admin::Client::new(admin)?)? else { return Ok(()) };
+/// Fails while a replica is damaged, or is elected and does not lead yet. Returns what is set aside.
+fn check_damage(admin: &AdminArgs) -> Result<Inventory, Failure> {
+    let Some(survey) = damage::look_if_known(&mut admin::Client::new(admin)?)? else {
+        return Ok(Inventory::default());
+    };
     if let Some(first) = survey.replicas.first() {
         let mut why = first.summary();
         if first.next != Next::Wait {
@@ -79,8 +93,11 @@ fn check_damage(admin: &AdminArgs) -> Result<(), Failure> {
         return Err(refused(printable(&why)));
     }
     // A node of an older release knows of no damage, and must not hold up its own upgrade.
-    let silent = survey.unknown.iter().find(|(_, why)| **why != Silence::TooOld);
-    silent.map_or(Ok(()), |(id, why)| Err(refused(damage::silence(*id, *why))))
+    let aside = survey.set_aside.unwrap_or_default();
+    match survey.unknown.iter().chain(&aside.unknown).find(|(_, why)| **why != Silence::TooOld) {
+        Some((id, why)) => Err(refused(damage::silence(*id, *why))),
+        None => Ok(aside),
+    }
 }
 
 fn under_replicated(admin: &AdminArgs, status: &Status) -> Result<usize, Failure> {

@@ -7,22 +7,19 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use highwater_queues::wire::{Call, Reply, Verb};
-use highwater_shards::ids::Offset;
 use serde_json::json;
 
 use super::args::RedriveArgs;
 use super::{AttemptError, Partition, commit, committed, coordinator, refused, retry};
-use crate::api::{Read, Records, fetched};
+use crate::api::Read;
 use crate::cli::NodeArgs;
 use crate::cli::output::{count, pretty, print, printable};
 use crate::cli::topic::{Router, ask_offsets, metadata, offsets};
 use crate::cli::values::Target;
 use crate::error::{ExitStatus, Failure};
-use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use crate::metadata::group_config::DEAD_LETTERS;
 
-const FETCH_BYTES: i32 = 1 << 20;
 const OFFSETS_AT_ONCE: usize = 1000;
 
 fn refusal(words: String) -> Failure {
@@ -46,23 +43,6 @@ fn named(letter: &Read<'_>, group: &str) -> Option<(Partition, u64)> {
     };
     let partition = (header("topic")?.to_owned(), header("partition")?.parse().ok()?);
     Some((partition, header("offset")?.parse().ok()?)).filter(|_| header("group") == Some(group))
-}
-
-fn read(router: &mut Router<'_>, (topic, partition): &Partition, from: i64) -> Result<Records, Failure> {
-    let asked = FetchPartition {
-        partition: *partition,
-        fetch_offset: from,
-        partition_max_bytes: FETCH_BYTES,
-        ..Default::default()
-    };
-    let topics =
-        vec![FetchTopic { topic: topic.as_str().into(), partitions: vec![asked], ..Default::default() }];
-    let answer =
-        router.call(*partition, 4, FetchRequest { max_bytes: FETCH_BYTES, topics, ..Default::default() })?;
-    let told = answer.responses.into_iter().flat_map(|topic| topic.partitions).next().unwrap_or_default();
-    router.check(*partition, told.error_code, None)?;
-    Records::new(&"".into(), 0, Offset(from.cast_unsigned()), fetched(&told))
-        .map_err(|error| refusal(error.to_string()))
 }
 
 /// Returns how many of the records are back.
@@ -116,7 +96,7 @@ pub(super) fn run(RedriveArgs { group, node }: &RedriveArgs, out: &mut dyn Write
         // What dies again meanwhile lies behind `end`.
         while from < end {
             let (records, mut wanted) =
-                (router.retry(|router| read(router, &at, from))?, BTreeMap::<_, Vec<_>>::new());
+                (router.retry(|router| router.read(at.1, from))?, BTreeMap::<_, Vec<_>>::new());
             for letter in records.iter().filter(|letter| letter.offset().cast_signed() < end) {
                 named(&letter, group)
                     .into_iter()

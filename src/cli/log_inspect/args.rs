@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use crate::cli::damage::verify;
+use crate::cli::set_aside::{self, SetAsideCommand};
 
 /// The subcommands of `highwater log`.
 #[derive(Debug, Subcommand)]
@@ -15,6 +16,9 @@ pub enum LogCommand {
     /// Have the running nodes check all their segments now, and wait until the damage is repaired
     #[command(after_help = verify::HELP)]
     Verify(Box<verify::VerifyArgs>),
+    /// List committed records that nodes have set aside, write them into a topic, or discard them
+    #[command(subcommand, after_help = set_aside::HELP)]
+    SetAside(Box<SetAsideCommand>),
 }
 
 /// The arguments of `highwater log inspect`.

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::file::Source;
 use super::report::{Report, Severity};
-use super::{ASIDE, segment_of};
+use super::{INDEX_BIT, segment_of};
 use crate::error::Failure;
 
 pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
@@ -32,7 +32,7 @@ pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
         path,
         vec![
             ("topic_id", json!(name.partition.topic.to_string())),
-            ("partition", json!(name.partition.index.0 & !ASIDE.0)),
+            ("partition", json!(name.partition.index.0 & !INDEX_BIT)),
             ("base_offset", json!(name.base.0)),
             ("generation", json!(name.generation)),
             ("entries", json!(loaded.index.entries().len())),

@@ -25,20 +25,19 @@ use highwater_shards::log::Lsn;
 use highwater_shards::log::checkpoint::{CHECKPOINT_MAGIC, Resume};
 use highwater_shards::log::disk::{FileNo, FolderName, SegmentName};
 use highwater_shards::log::inspect::JOURNAL_MAGIC;
-use highwater_shards::log::segment::format::SEGMENT_MAGIC;
-use highwater_shards::log::segment::index::INDEX_MAGIC;
+use highwater_shards::log::segment::format::{SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, SegmentHeader};
+use highwater_shards::log::segment::index::{INDEX_MAGIC, parse_index_header};
 
 use crate::cli::output::file_error;
 use crate::cli::{InspectArgs, LogCommand};
 use crate::error::{ExitStatus, Failure};
+use crate::runtime::set_aside::{self, INDEX_BIT};
 use file::Source;
 use report::{Report, Severity};
 
 /// Maximum number of folder levels searched below the given path. Three is enough to reach every file from the parent
 /// of a data directory.
 const DEPTH_MAX: usize = 3;
-/// The bit of a partition index that marks records that were set aside, and the suffix of their folder.
-const ASIDE: (u32, &str) = (1 << 31, ".set-aside");
 
 impl LogCommand {
     /// Carries out the command, and prints to `out`, which is standard output.
@@ -46,6 +45,7 @@ impl LogCommand {
         match self {
             Self::Inspect(args) => inspect(args, out),
             Self::Verify(args) => args.run(out),
+            Self::SetAside(command) => command.run(out),
         }
     }
 }
@@ -111,10 +111,12 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
             journal::inspect(&files, &mut report, &mut known)?;
         }
         for (kind, path) in &files {
+            // No checkpoint speaks of a file that was set aside, even if it names one like it.
+            let known = if is_in_aside_folder(path) { &mut Known::default() } else { &mut known };
             match kind {
-                Kind::Segment => segment::inspect(path, &mut report, &mut known)?,
+                Kind::Segment => segment::inspect(path, &mut report, known)?,
                 Kind::Index => index::inspect(path, &mut report)?,
-                Kind::Adopted(name) => adopted::inspect(path, *name, &mut report, &mut known)?,
+                Kind::Adopted(name) => adopted::inspect(path, *name, &mut report, known)?,
                 Kind::Checkpoint | Kind::Journal => {}
             }
         }
@@ -194,15 +196,30 @@ fn kind_of(path: &Path) -> std::io::Result<Option<Kind>> {
 fn segment_of(path: &Path, suffix: &str) -> Option<SegmentName> {
     let folder = path.parent()?.canonicalize().ok()?;
     let folder = folder.file_name()?.to_str()?;
-    let (folder, bit) = folder.strip_suffix(ASIDE.1).map_or((folder, 0), |folder| (folder, ASIDE.0));
-    let mut partition = FolderName::parse(folder)?.0;
-    partition.index.0 |= bit;
-    SegmentName::parse(partition, path.file_name()?.to_str()?.strip_suffix(suffix)?)
+    let aside = set_aside::partition_of(folder);
+    let partition = aside.or_else(|| Some(FolderName::parse(folder)?.0))?;
+    let mut name = SegmentName::parse(partition, path.file_name()?.to_str()?.strip_suffix(suffix)?)?;
+    // A partition's own files keep their names when they are moved aside.
+    let is_moved = || {
+        let header =
+            Source::open(path).and_then(|file| file.read(0, SEGMENT_HEADER_BYTES as u64)).unwrap_or_default();
+        name.is_adopted()
+            || SegmentHeader::parse_of(&name, &header).is_ok()
+            || parse_index_header(&header) == Ok(name)
+    };
+    if aside.is_some() && !is_moved() {
+        name.partition.index.0 |= INDEX_BIT;
+    }
+    Some(name)
+}
+
+fn is_in_aside_folder(path: &Path) -> bool {
+    path.parent().is_some_and(|folder| folder.to_string_lossy().ends_with(set_aside::SUFFIX))
 }
 
 /// Whether a segment holds committed records that a follower saved before a truncation. No checkpoint names it.
 fn is_aside(name: &SegmentName) -> bool {
-    name.partition.index.0 & ASIDE.0 != 0
+    name.partition.index.0 & INDEX_BIT != 0
 }
 
 /// Returns the shard whose folder contains this journal file or checkpoint.

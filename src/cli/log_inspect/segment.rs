@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::file::Source;
 use super::report::{Report, Severity, batch_fields};
-use super::{ASIDE, Known, is_aside, segment_of};
+use super::{INDEX_BIT, Known, is_aside, is_in_aside_folder, segment_of};
 use crate::error::Failure;
 
 /// Size in bytes of one read from the file. A larger batch is read whole.
@@ -120,7 +120,7 @@ impl Pass<'_> {
             self.path,
             vec![
                 ("topic_id", json!(name.partition.topic.to_string())),
-                ("partition", json!(name.partition.index.0 & !ASIDE.0)),
+                ("partition", json!(name.partition.index.0 & !INDEX_BIT)),
                 ("set_aside", json!(is_aside(&name).then_some(true))),
                 ("base_offset", json!(name.base.0)),
                 ("generation", json!(name.generation)),
@@ -137,9 +137,8 @@ impl Pass<'_> {
                 ("checkpoint_bytes", json!(self.promised)),
             ],
         )?;
-        if is_aside(&name) {
-            let reason =
-                "these committed records were set aside, because a leader lacked them; no log has them now";
+        if is_aside(&name) || is_in_aside_folder(self.path) {
+            let reason = "these committed records were set aside, and no log has them; see `highwater log set-aside list`";
             report.finding(self.path, 0, Severity::Noted, reason)?;
         }
         if report.lists {

@@ -366,7 +366,7 @@ fn marks_are_listed() {
 #[test]
 fn records_that_were_set_aside_are_read_and_are_no_damage() {
     let (data, mut name) = (Data::new(), segment_name());
-    name.partition.index.0 |= ASIDE.0;
+    name.partition.index.0 |= INDEX_BIT;
     let folder = data.0.join("partitions").join(FolderName(name.partition).to_string());
     let path = folder.join(format!("{name}.log"));
     fs::create_dir(&folder).unwrap();
@@ -377,6 +377,10 @@ fn records_that_were_set_aside_are_read_and_are_no_damage() {
     assert!(!damaged && aside["partition"] == 2 && aside["records"] == 40, "{aside}");
     flip(&path, 9_000);
     assert!(inspected(&data.0, false).1, "nothing cuts such a file at a start, so it is not merely torn");
+
+    // A partition's own segment keeps its name in such a folder.
+    fs::write(&path, segment_named(segment_name()).0).unwrap();
+    assert_eq!((segment_of(&path, ".log"), inspected(&data.0, false).1), (Some(segment_name()), false));
 }
 
 #[test]

@@ -20,6 +20,7 @@ use std::io::{Read, Write};
 use highwater_shards::ids::TopicId;
 use serde_json::{Value, json};
 
+pub(in crate::cli) use self::produce::new_producer;
 pub(in crate::cli) use self::router::Router;
 use crate::cli::connect::Connection;
 use crate::cli::output::{self, Align, Outcome, Table, count, or_dash, pretty, print, printable};
@@ -44,8 +45,8 @@ pub(in crate::cli) const RESOURCE_TOPIC: i8 = 2;
 /// Value of `config_source` for a topic-level override.
 const SOURCE_TOPIC: i8 = 1;
 /// The special ListOffsets timestamp that requests a partition's first offset. [`LATEST`] requests the high watermark.
-const EARLIEST: i64 = -2;
-const LATEST: i64 = -1;
+pub(in crate::cli) const EARLIEST: i64 = -2;
+pub(in crate::cli) const LATEST: i64 = -1;
 
 impl TopicCommand {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).

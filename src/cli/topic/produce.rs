@@ -67,15 +67,7 @@ enum Input {
 impl ProduceArgs {
     pub(super) fn run(&self, client: &mut Connection, out: &mut dyn Write) -> Result<(), Failure> {
         let router = Router::new(client, &self.node, &self.target)?;
-        let granted = client.call(0, &InitProducerIdRequest::default())?;
-        if granted.error_code != 0 {
-            return Err(refused(format!("cannot get a producer id: {}", words_of(granted.error_code))));
-        }
-        let first = BatchProducer {
-            id: ProducerId(granted.producer_id.cast_unsigned()),
-            epoch: ProducerEpoch(granted.producer_epoch.cast_unsigned()),
-            base_sequence: Sequence(0),
-        };
+        let first = new_producer(client)?;
         let lanes = router.partitions.keys().map(|index| (*index, first, BatchWriter::default())).collect();
         let mut producer =
             Producer { args: self, router, lanes, turn: first.id.0 as usize, bytes: 0, written: 0 };
@@ -128,6 +120,19 @@ impl ProduceArgs {
             }
         }
     }
+}
+
+/// Asks for the id of an idempotent producer.
+pub(in crate::cli) fn new_producer(client: &mut Connection) -> Result<BatchProducer, Failure> {
+    let granted = client.call(0, &InitProducerIdRequest::default())?;
+    if granted.error_code != 0 {
+        return Err(refused(format!("cannot get a producer id: {}", words_of(granted.error_code))));
+    }
+    Ok(BatchProducer {
+        id: ProducerId(granted.producer_id.cast_unsigned()),
+        epoch: ProducerEpoch(granted.producer_epoch.cast_unsigned()),
+        base_sequence: Sequence(0),
+    })
 }
 
 struct Producer<'a> {

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use highwater_shards::ids::Offset;
+
 use super::{Leader, leaders, metadata};
+use crate::api::{Records, fetched};
 use crate::cli::connect::Connection;
 use crate::cli::output::{count, refused, why_refused, words_of};
 use crate::cli::patience::{first_to_answer, watch};
@@ -11,10 +14,12 @@ use crate::cli::{NodeArgs, Target};
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
+use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use crate::kafka::messages::metadata::MetadataResponse;
 
 /// Produce and Fetch identify topics by name up to this version. Later versions use topic ids.
 const BY_NAME: i16 = 12;
+const FETCH_BYTES: i32 = 1 << 20;
 
 /// These errors are worth a retry: they stop once a leader is elected or a replica comes back.
 const RETRIABLE: [ErrorCode; 7] = [
@@ -118,6 +123,27 @@ impl<'a> Router<'a> {
         let (answer, client) = watch(&waiting, call, check)?;
         self.connections.insert(id, client);
         Ok(answer)
+    }
+
+    /// Fetches a partition's next records from the offset `from` on, without waiting for any.
+    pub fn read(&mut self, partition: i32, from: i64) -> Result<Records, Failure> {
+        let asked = FetchPartition {
+            partition,
+            fetch_offset: from,
+            partition_max_bytes: FETCH_BYTES,
+            ..Default::default()
+        };
+        let topics = vec![FetchTopic {
+            topic: self.target.topic.as_str().into(),
+            partitions: vec![asked],
+            ..Default::default()
+        }];
+        let answer =
+            self.call(partition, 4, FetchRequest { max_bytes: FETCH_BYTES, topics, ..Default::default() })?;
+        let told = answer.responses.into_iter().flat_map(|topic| topic.partitions).next().unwrap_or_default();
+        self.check(partition, told.error_code, None)?;
+        Records::new(&"".into(), 0, Offset(from.cast_unsigned()), fetched(&told))
+            .map_err(|error| refused(error.to_string()))
     }
 
     /// Converts a partition's error code into a failure. A retriable code becomes an `Unreachable` failure, which

@@ -1,5 +1,6 @@
 //! The admin HTTP server: metrics, health, readiness and a summary of the
-//! cluster. Only the routes in `bucket`, `cluster`, `cores`, `damage`, `members` and `operations` can change anything.
+//! cluster. Only the routes in `bucket`, `cluster`, `cores`, `damage`, `members`, `operations` and `set_aside` can
+//! change anything.
 //!
 //! The server runs on the control core's thread, so an answer also proves that the control core is alive. The number of
 //! connections and the size of headers are limited, and connections time out. Only the mutating routes read request
@@ -14,6 +15,7 @@ pub(super) mod guard;
 pub(super) mod members;
 mod operations;
 mod page;
+mod set_aside;
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -176,6 +178,9 @@ async fn answer(
     if path == bucket::RESTORE {
         return bucket::restore(request, client, page).await;
     }
+    if path == set_aside::ROUTE {
+        return set_aside::change(request, client, page).await;
+    }
     if path == cores::MOVE {
         return cores::change(request, client, page).await;
     }
@@ -217,6 +222,13 @@ async fn answer(
             StatusCode::OK,
             "text/plain; version=0.0.4; charset=utf-8",
             page.local.disk().await.map(metrics::disk).unwrap_or_default()
+                + &page
+                    .local
+                    .set_aside
+                    .list()
+                    .await
+                    .map(|all| metrics::set_aside(all.total))
+                    .unwrap_or_default()
                 + &of_bucket().unwrap_or_default()
                 + &metrics::scrape(&snapshot, commands).await
                 + &metrics::queues::render(

@@ -373,6 +373,15 @@ pub(super) fn disk(space: (u64, u64)) -> String {
     out.text
 }
 
+/// Renders the number of this node's set-aside folders.
+pub(super) fn set_aside(folders: u64) -> String {
+    const HELP: &str =
+        "Folders with committed records that no log has, until they are exported or discarded.";
+    let mut out = Exposition::default();
+    out.whole(&[gauge("set_aside_folders", HELP, |folders: &u64| *folders)], &folders);
+    out.text
+}
+
 fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
     let mut out = Exposition::default();
     out.family("highwater_build_info", Kind::Gauge, "The version of the node; always 1.");

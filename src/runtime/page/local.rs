@@ -13,6 +13,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
 
 use super::query::{Excerpt, GroupFigures, NodeFigures, Position, Query, RepairOrder, SCHEMA, TopicFigures};
 use super::sampler::{Sample, Sampler};
+use super::set_aside::SetAsideFolders;
 use super::{QUERY_TIME_MAX, files, messages, off_core};
 use crate::config::{Config, CoreId};
 use crate::control::Reservations;
@@ -41,6 +42,7 @@ pub struct Local {
     pub(super) own: (NodeId, u16),
     pub(super) reservations: Reservations,
     data_dir: PathBuf,
+    pub set_aside: SetAsideFolders,
     pub(super) gates: Vec<Gate>,
     /// Sends commands to the control core. It is weak, because a strong sender would keep the node running after all
     /// its handles are dropped.
@@ -73,6 +75,7 @@ impl Local {
             reservations: Reservations::new(config.cores.reserved.clone(), shards)
                 .expect("the start has checked them"),
             data_dir: std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone()),
+            set_aside: SetAsideFolders::new(data_dir),
             gates: gates.to_vec(),
             commands: commands.downgrade(),
             images,
@@ -117,8 +120,8 @@ impl Local {
         let _permit = match self.queries.try_acquire() {
             Ok(permit) => permit,
             // A refusal of these queries means that the node does not know them.
-            Err(_) if matches!(query, Query::Damage | Query::Repair(_)) => {
-                return Ok(seal(SCHEMA, &Err::<Report, _>(Silence::NoAnswer)));
+            Err(_) if matches!(query, Query::Damage | Query::Repair(_) | Query::SetAside { .. }) => {
+                return Ok(seal(SCHEMA, &Err::<(), _>(Silence::NoAnswer)));
             }
             Err(_) => return Err("too many queries at once".into()),
         };
@@ -136,6 +139,10 @@ impl Local {
                 return Err("this node has no bucket".into());
             }
             Query::Services => return Ok(seal(SCHEMA, &self.services().await)),
+            Query::SetAside { .. } => return Ok(seal(SCHEMA, &self.set_aside.list().await)),
+            Query::SetAsideFiles(of, order) => {
+                return Ok(seal(SCHEMA, &self.set_aside.carry_out(of, order).await));
+            }
             _ => {}
         }
         let sample = self.sampler.lock().await.sample().await;
@@ -160,6 +167,8 @@ impl Local {
             | Query::Handoffs
             | Query::Services
             | Query::Bucket
+            | Query::SetAside { .. }
+            | Query::SetAsideFiles(..)
             | Query::Queues => {
                 unreachable!("it was answered above")
             }

@@ -7,7 +7,7 @@
 //! 1. `query` defines the queries and their answers.
 //! 2. `sampler`, `messages` and `local` answer queries about a single node.
 //! 3. `overview`, `problems`, `topics`, `groups` and `cores` build the JSON of each view, which `assets/` renders.
-//! 4. `repair` serves the commands about damage, with the same queries.
+//! 4. `repair` and `set_aside` serve the commands about damage, with the same queries.
 
 mod cores;
 mod files;
@@ -22,6 +22,7 @@ mod queues;
 mod repair;
 mod sampler;
 mod services;
+mod set_aside;
 mod topics;
 
 use std::collections::BTreeMap;
@@ -187,7 +188,7 @@ impl Relay {
 
 fn time_max(query: &Query) -> Duration {
     match query {
-        Query::Node | Query::Damage => OVERVIEW_TIME_MAX,
+        Query::Node | Query::Damage | Query::SetAside { is_for_page: true } => OVERVIEW_TIME_MAX,
         Query::Move(_) => MOVE_TIME_MAX,
         _ => QUERY_TIME_MAX,
     }

@@ -29,14 +29,16 @@ impl Page {
         let snapshot = self.local.command(|reply| Command::Snapshot { reply }).await?;
         // Fenced nodes are asked too, to tell one that is starting from one that is down.
         let queries = snapshot.image.nodes.keys().map(|node| (*node, Query::Node)).collect();
-        let (answers, damage, bucket) = tokio::join!(
+        let (answers, damage, set_aside, bucket) = tokio::join!(
             self.ask(queries),
             self.ask_all(&snapshot.image, Query::Damage),
+            self.set_aside(&snapshot.image, true),
             self.bucket_problem(&snapshot.image)
         );
         let (this, addresses) = (self.node, self.addresses.clone());
         let json = off_core(move || {
-            render(this, &snapshot, &answers, (&damage.survey(&snapshot.image), bucket), &addresses, is_brief)
+            let survey = damage.survey(&snapshot.image, set_aside);
+            render(this, &snapshot, &answers, (&survey, bucket), &addresses, is_brief)
         })
         .await;
         *latest = Some((Instant::now(), json.clone()));

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::net::body::Schema;
 use crate::runtime::cluster::CALL_QUERY;
+use crate::runtime::set_aside::FileOrder;
 
 /// The schema of queries and answers. Increase its `schema` number when any query or answer type changes. The admin
 /// page shows no statistics for a node with a different number.
@@ -47,6 +48,10 @@ pub enum Query {
     Queues,
     /// Requests the status of the node's bucket.
     Bucket,
+    /// Requests a `Result<Listing, Silence>` of the node's set-aside folders.
+    SetAside { is_for_page: bool },
+    /// Gives an order for the set-aside folder of a partition. The answer is a `Result<String, String>` with JSON.
+    SetAsideFiles(PartitionId, FileOrder),
 }
 
 /// The shards of a node's replicas.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use highwater_shards::ids::NodeId;
+use serde::de::DeserializeOwned;
 
 use super::query::{Query, RepairOrder, SCHEMA};
 use super::{Answers, Page, off_core};
@@ -11,20 +12,26 @@ use crate::metadata::image::Image;
 use crate::net::CallError;
 use crate::net::body::open;
 use crate::runtime::damage::{Silence, Survey};
+use crate::runtime::set_aside::Inventory;
 
 impl Page {
     /// Gives each node its order, if it has one, and returns what all nodes know afterwards.
     pub async fn survey(&self, image: Arc<Image>, mut orders: BTreeMap<NodeId, RepairOrder>) -> Survey {
         let running = image.nodes.values().filter(|node| !node.fenced);
         let queries = running.map(|node| (node.id, Query::Repair(orders.remove(&node.id)))).collect();
-        let answers = self.ask(queries).await;
-        off_core(move || answers.survey(&image)).await
+        let (answers, set_aside) = tokio::join!(self.ask(queries), self.set_aside(&image, false));
+        off_core(move || answers.survey(&image, set_aside)).await
     }
 }
 
 impl Answers {
-    /// Decodes the answers to [`Query::Damage`] or [`Query::Repair`]. A node that was not asked is down.
-    pub(super) fn survey(&self, image: &Image) -> Survey {
+    /// Decodes the answers to [`Query::Damage`] or [`Query::Repair`].
+    pub(super) fn survey(&self, image: &Image, set_aside: Inventory) -> Survey {
+        Survey { set_aside: Some(set_aside), ..Survey::of(image, self.reports(image)) }
+    }
+
+    /// Decodes answers of the form `Result<T, Silence>`. A node that was not asked is down.
+    pub(super) fn reports<T: DeserializeOwned>(&self, image: &Image) -> BTreeMap<NodeId, Result<T, Silence>> {
         let mut reports: BTreeMap<_, _> =
             image.nodes.keys().map(|node| (*node, Err(Silence::Down))).collect();
         for (node, answer) in &self.0 {
@@ -35,6 +42,6 @@ impl Answers {
             };
             reports.insert(*node, report);
         }
-        Survey::of(image, reports)
+        reports
     }
 }

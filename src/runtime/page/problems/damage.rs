@@ -19,8 +19,21 @@ impl Facts<'_> {
             let problem = Problem::new(self.of_replica(next).severity, title, format!("{}.", next.summary()));
             problems.push(problem.remedy("List them", self.by_admin("cluster status")));
         }
+        problems.extend(self.of_set_aside());
         problems.extend(self.nodes.iter().flat_map(|node| self.of_past_damage(node)));
         problems
+    }
+
+    fn of_set_aside(&self) -> Option<Problem> {
+        let all = self.survey.set_aside.as_ref()?;
+        let (first, folders) = (all.folders.first()?, all.folders.len() + all.unlisted as usize);
+        let title = format!("Committed records are set aside in {}", counted(folders, "folder"));
+        let detail = format!("No log has them, so consumers do not get them. First, {}.", first.summary());
+        let flags = format!(" --to TOPIC{}{}", self.addresses.admin, self.addresses.bootstrap);
+        let problem = Problem::new(Critical, title, detail)
+            .remedy("List them", self.by_admin("log set-aside list"))
+            .remedy("Write them into a topic", command("log set-aside export", first.topic_name(), &flags));
+        Some(problem)
     }
 
     fn of_replica(&self, finding: &Finding) -> Problem {
@@ -83,7 +96,9 @@ impl Facts<'_> {
                 .remedy("On its host, find the damage", inspect);
             return has_met_damage.then_some(problem).into_iter().collect();
         };
-        let set_aside = (counts.set_aside_offsets > 0).then(|| {
+        // An older release counts what it has set aside, and does not list it.
+        let is_listed = self.survey.set_aside.as_ref().is_some_and(|all| !all.unknown.contains_key(&id));
+        let set_aside = (counts.set_aside_offsets > 0 && !is_listed).then(|| {
             let offsets = counted(counts.set_aside_offsets as usize, "committed offset");
             let detail =
                 format!("A leader lacked {offsets}. The records are in the folders partitions/*.set-aside.");

@@ -484,6 +484,10 @@ impl Files {
 
     fn end_dir_job(&mut self, ring: &mut Ring, job: &DirJob, outcome: Result<(), DiskError>) {
         match &job.task {
+            // An operator deletes what was set aside, and an open file would keep its space.
+            Task::SyncFolder { partition, .. } if partition.index.0 & crate::log::disk::ASIDE != 0 => {
+                self.close_folder(*partition);
+            }
             Task::SyncFolder { .. } | Task::Link { .. } => {}
             Task::Return { file, .. } => self.forget(ring, *file),
             Task::Replace { .. } => self.counters.replaced += 1,

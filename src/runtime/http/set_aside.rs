@@ -1,0 +1,56 @@
+//! The route for the files of a node's set-aside folder. It shows records, so even its reads have the access rules of a
+//! change. `GET /cluster/damage` lists the folders.
+//!
+//! | route | body | answer |
+//! |---|---|---|
+//! | `/logs/set-aside` | `{"node": 1, "folder": "NAME.set-aside", "order": "list"}` | see [`FileOrder`] |
+
+use std::net::SocketAddr;
+
+use highwater_shards::ids::NodeId;
+use hyper::body::Incoming;
+use hyper::{Method, Request};
+use serde::Deserialize;
+
+use super::operations::{read, respond};
+use super::{Answer, cluster, not_allowed};
+use crate::config::AdminMessages;
+use crate::control::membership::change::Unchanged;
+use crate::runtime::page::Page;
+use crate::runtime::set_aside::{FileOrder, partition_of};
+
+pub(super) const ROUTE: &str = "/logs/set-aside";
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Body {
+    node: NodeId,
+    folder: String,
+    order: FileOrder,
+}
+
+pub(super) async fn change(request: Request<Incoming>, client: SocketAddr, page: &Page) -> Answer {
+    if request.method() != Method::POST {
+        return not_allowed("POST", "only POST is answered here\n");
+    }
+    match cluster::body_within(request, client, BODY_BYTES_MAX).await {
+        Ok(body) => respond(carry_out(page, &body).await),
+        Err(refused) => refused,
+    }
+}
+
+async fn carry_out(page: &Page, body: &[u8]) -> Result<String, Unchanged> {
+    let Body { node, folder, order } = read(body)?;
+    let partition =
+        partition_of(&folder).ok_or_else(|| Unchanged::refused("no set-aside folder has this name"))?;
+    if !page.local.image().nodes.contains_key(&node) {
+        return Err(Unchanged::refused(format!("node {node} is not in the cluster")));
+    }
+    if matches!((&order, page.messages), (FileOrder::Read { .. }, AdminMessages::Nowhere)) {
+        let why =
+            "the admin port of this node shows no records (`admin.messages: nowhere`): ask a node that does";
+        return Err(Unchanged::refused(why));
+    }
+    page.order_files(node, partition, order).await.map_err(Unchanged::refused)
+}
