@@ -1,23 +1,26 @@
-//! Checks the rules of commit by quorum (R45 to R50) in every order of the steps of three replicas and a controller.
+//! Checks the rules of commit by quorum (R45 to R50) in every order of the steps of a controller and three or five
+//! replicas, with the switch of the feature level from which a commit takes a majority of the holders (R64).
 //!
-//! Elections are decided by the real code. The rest is a model: a log has at most one record, which is enough to lose
-//! one, and whatever a leader could commit counts as committed at once. Each rule is also left out, which must lose a
-//! record.
+//! The real code counts the copies and decides the elections. The rest is a model: a log has at most one record, which
+//! is enough to lose one, and whatever a leader could commit counts as committed at once. Each rule is also left out,
+//! which must lose a record, or let a majority fail to elect.
 
 use std::collections::BTreeSet;
 
 use super::election::{Patience, Verdict, Voter, decide_by_quorum};
 use crate::ids::{LeaderEpoch, NodeId, Offset};
-use crate::quorum::Quorum;
+use crate::quorum::{Quorum, wanted_among};
 use crate::stream::Standing;
 
 /// A set of replicas, a bit for each.
 type Set = u8;
 
-const ALL: Set = 0b111;
-
 fn members(set: Set) -> impl Iterator<Item = usize> {
-    (0..3).filter(move |node| set & (1 << node) != 0)
+    (0..5).filter(move |node| set & (1 << node) != 0)
+}
+
+fn len(set: Set) -> u8 {
+    set.count_ones() as u8
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,6 +33,47 @@ enum Flaw {
     ProposedIsrDoesNotCount,
     CommittedIsrDoesNotCount,
     AssuresAtOnce,
+    MinimumIsEnough,
+    SwitchForgetsAssured,
+    /// The switch voids a proposal only if the present holders want more copies by it.
+    SwitchKeepsProposals,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Failure {
+    LosesRecord,
+    MajorityCannotElect,
+}
+
+/// How far the partition is with the switch of the feature level.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Switch {
+    Ahead,
+    Unconfirmed,
+    Confirmed,
+}
+
+/// What decides how many copies are wanted.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Terms {
+    minimum: u8,
+    holders: u8,
+    takes_majority: bool,
+}
+
+impl Terms {
+    fn wanted(self) -> u8 {
+        match self.takes_majority {
+            true => wanted_among(self.holders.into(), self.minimum.into()) as u8,
+            false => self.minimum,
+        }
+    }
+
+    fn wanted_of_proposed(self, isr: Set) -> u8 {
+        let mut quorum = Quorum::new(Some(self.wanted().into()), 1, Vec::new());
+        quorum.wanted_min = self.takes_majority.then_some(self.minimum.into());
+        quorum.wanted_of_proposed(len(isr).into()).unwrap() as u8
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -45,58 +89,101 @@ struct Replica {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Lead {
     isr: Set,
-    wanted: u8,
+    terms: Terms,
     proposed: Option<Set>,
     /// Whether the metadata has not changed since the leader saw it.
     is_current: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct State {
-    replicas: [Replica; 3],
+struct State<const N: usize> {
+    replicas: [Replica; N],
     epoch: u8,
     leader: u8,
     isr: Set,
     elr: Set,
-    wanted: u8,
+    minimum: u8,
+    switch: Switch,
     assured: u8,
     committed: Option<u8>,
     /// How many more elections, and how many more fences, proposals and changes of the setting, may follow.
     left: (u8, u8),
 }
 
-impl State {
-    fn new(wanted: u8, left: (u8, u8)) -> Self {
-        let mut replicas = [Replica::default(); 3];
-        replicas[0].lead = Some(Lead { isr: ALL, wanted, proposed: None, is_current: true });
-        Self {
+impl<const N: usize> State<N> {
+    const ALL: Set = (1 << N) - 1;
+
+    fn new(isr: Set, minimum: u8, switch: Switch, left: (u8, u8), flaw: Option<Flaw>) -> Self {
+        let replicas = [Replica::default(); N];
+        let mut new = Self {
             replicas,
             epoch: 0,
             leader: 0,
-            isr: ALL,
+            isr,
             elr: 0,
-            wanted,
-            assured: wanted,
+            minimum,
+            switch,
+            assured: 0,
             committed: None,
             left,
-        }
+        };
+        let terms = new.terms(flaw);
+        new.assured = terms.wanted();
+        new.replicas[0].lead = Some(Lead { isr, terms, proposed: None, is_current: true });
+        new
     }
 
-    /// Whether enough of `set` have joined the epoch of `leader`, and have its record if `with_record` is set.
-    fn has_copies(&self, leader: Replica, set: Set, with_record: bool) -> bool {
+    fn terms(&self, flaw: Option<Flaw>) -> Terms {
+        let takes_majority = self.switch != Switch::Ahead && flaw != Some(Flaw::MinimumIsEnough);
+        Terms { minimum: self.minimum, holders: len(self.isr | self.elr), takes_majority }
+    }
+
+    fn answers_needed(&self) -> usize {
+        let elr = members(self.elr).map(|node| NodeId(node as u32)).collect();
+        Quorum::new(None, self.assured.into(), elr).answers_needed(len(self.isr).into())
+    }
+
+    /// Renumbers the replicas by what they are, so that most states that differ only in the numbers become equal.
+    fn sorted(self) -> Self {
+        let mut order: [usize; N] = std::array::from_fn(|node| node);
+        order.sort_by_key(|&node| {
+            let has = |set: Set| u32::from(set >> node & 1);
+            let views = self.replicas.iter().filter_map(|r| {
+                let lead = r.lead?;
+                Some((has(lead.isr) * 2 + has(lead.proposed.unwrap_or(0))) << (2 * r.epoch))
+            });
+            let Replica { epoch, joined, record, lead } = self.replicas[node];
+            let role = (usize::from(self.leader) == node, lead.is_some(), has(self.isr), has(self.elr));
+            (role, epoch, joined, record, views.sum::<u32>())
+        });
+        let moved = |set: Set| (0..N).map(|new| (set >> order[new] & 1) << new).sum();
+        let replicas = order.map(|node| {
+            let own = self.replicas[node];
+            let lead = own.lead.map(|lead| Lead {
+                isr: moved(lead.isr),
+                proposed: lead.proposed.map(moved),
+                ..lead
+            });
+            Replica { lead, ..own }
+        });
+        Self { replicas, leader: N as u8 - 1, isr: moved(self.isr), elr: moved(self.elr), ..self }
+    }
+
+    /// Whether `wanted` of `set` have joined the epoch of `leader`, and have its record if `with_record` is set.
+    fn has_copies(&self, leader: Replica, (set, wanted): (Set, u8), with_record: bool) -> bool {
         let has = |r: &Replica| r.joined == leader.epoch && (!with_record || r.record == leader.record);
-        let wanted = leader.lead.map_or(0, |lead| usize::from(lead.wanted));
-        members(set).filter(|&node| has(&self.replicas[node])).count() >= wanted.min(members(set).count())
+        members(set).filter(|&node| has(&self.replicas[node])).count() >= wanted.min(len(set)).into()
     }
 
     /// Commits what a leader may commit. Returns `false` if a committed record is lost.
     fn commit(&mut self, flaw: Option<Flaw>) -> bool {
         for leader in self.replicas {
             let Some(lead) = leader.lead.filter(|lead| lead.isr.count_ones() >= 2) else { continue };
-            let sets = match (flaw, lead.proposed) {
+            let isr = (lead.isr, lead.terms.wanted());
+            let sets = match (flaw, lead.proposed.map(|set| (set, lead.terms.wanted_of_proposed(set)))) {
                 (Some(Flaw::CommittedIsrDoesNotCount), Some(proposed)) => [proposed; 2],
-                (Some(Flaw::ProposedIsrDoesNotCount), _) | (_, None) => [lead.isr; 2],
-                (_, Some(proposed)) => [lead.isr, proposed],
+                (Some(Flaw::ProposedIsrDoesNotCount), _) | (_, None) => [isr; 2],
+                (_, Some(proposed)) => [isr, proposed],
             };
             if let Some(record) = leader.record
                 && sets.iter().all(|&set| self.has_copies(leader, set, true))
@@ -139,14 +226,28 @@ impl State {
                 }));
             }
         }
+        let terms = self.terms(flaw);
         if changes > 0 {
-            let wanted = 5 - self.wanted;
+            let minimum = 5 - self.minimum;
+            let wanted = Terms { minimum, ..terms }.wanted();
             let assured = if flaw == Some(Flaw::AssuresAtOnce) { wanted } else { self.assured.min(wanted) };
-            next.push(self.changed(|s| (s.wanted, s.assured, s.left.1) = (wanted, assured, changes - 1)));
+            next.push(self.changed(|s| (s.minimum, s.assured, s.left.1) = (minimum, assured, changes - 1)));
+        }
+        // With three replicas the switch changes nothing.
+        if self.switch == Switch::Ahead && N > 3 {
+            let mut switched = Self { switch: Switch::Unconfirmed, ..self };
+            let wanted = switched.terms(flaw).wanted();
+            if flaw == Some(Flaw::SwitchForgetsAssured) {
+                switched.assured = wanted;
+            }
+            let keeps = flaw == Some(Flaw::SwitchKeepsProposals) && wanted == terms.wanted();
+            next.push(if keeps { switched } else { switched.changed(|_| {}) });
         }
         let lead = self.replicas[usize::from(self.leader)].lead.filter(|lead| lead.is_current);
         if let Some(isr) = lead.and_then(|lead| lead.proposed) {
-            next.push(self.changed(|s| (s.isr, s.elr, s.assured) = (isr, 0, s.wanted)));
+            let switch = if self.switch == Switch::Ahead { Switch::Ahead } else { Switch::Confirmed };
+            let assured = terms.wanted_of_proposed(isr);
+            next.push(self.changed(|s| (s.isr, s.elr, s.assured, s.switch) = (isr, 0, assured, switch)));
         }
     }
 
@@ -155,13 +256,16 @@ impl State {
         // A leader that has not confirmed a smaller ISR commits nothing with it.
         let is_too_few = self.elr != 0 && self.isr.count_ones() < u32::from(self.assured);
         let isr = if is_too_few { 1 << node } else { self.isr };
-        let view = Lead { isr, wanted: self.wanted, proposed: None, is_current: true };
+        let view = Lead { isr, terms: self.terms(flaw), proposed: None, is_current: true };
         if own.epoch < self.epoch {
             next.push(self.with(node, Replica { epoch: self.epoch, lead: None, ..own }));
         } else if own.lead.is_some_and(|lead| !lead.is_current) {
             next.push(self.with(node, Replica { lead: Some(view), ..own }));
         } else if own.lead.is_none() && usize::from(self.leader) == node {
-            for record in (0..=ALL).filter_map(|answers| self.compare(node, answers, flaw)) {
+            let heard = members(Self::ALL).filter(|&other| self.replicas[other].epoch == self.epoch);
+            let heard: Set = heard.map(|other| 1 << other).sum();
+            let answers = (0..=heard).filter(|answers| answers & !heard == 0 && answers & (1 << node) != 0);
+            for record in answers.filter_map(|answers| self.compare(node, answers, flaw)) {
                 next.push(self.with(node, Replica { joined: own.epoch, record, lead: Some(view), ..own }));
             }
         }
@@ -175,10 +279,13 @@ impl State {
         };
         next.push(self.with(node, Replica { record: own.record.or(Some(own.epoch)), ..own }));
         let is_committed = own.record.is_some() && own.record == self.committed;
-        for set in (0..=ALL).filter(|set| set & (1 << node) != 0 && set.count_ones() >= 2) {
-            let has_copies =
-                flaw == Some(Flaw::ConfirmsWithoutCopies) || self.has_copies(own, set, is_committed);
-            if has_copies && lead.proposed.is_none() && self.left.1 > 0 {
+        if lead.proposed.is_some() || self.left.1 == 0 {
+            return;
+        }
+        for set in (0..=Self::ALL).filter(|set| set & (1 << node) != 0 && set.count_ones() >= 2) {
+            let wanted = lead.terms.wanted_of_proposed(set);
+            if flaw == Some(Flaw::ConfirmsWithoutCopies) || self.has_copies(own, (set, wanted), is_committed)
+            {
                 let lead = Some(Lead { proposed: Some(set), ..lead });
                 next.push(Self {
                     left: (self.left.0, self.left.1 - 1),
@@ -191,7 +298,7 @@ impl State {
     /// Returns the log with which `node` leads if the replicas in `answers` answer, or `None` if it must wait.
     fn compare(&self, node: usize, answers: Set, flaw: Option<Flaw>) -> Option<Option<u8>> {
         let voter = |other: usize| {
-            let Replica { epoch, joined, record, .. } = self.replicas[other];
+            let Replica { joined, record, .. } = self.replicas[other];
             let last_epoch = record.map(|epoch| LeaderEpoch(epoch.into()));
             let standing = Standing {
                 joined: if flaw == Some(Flaw::NoJoinedEpoch) {
@@ -204,50 +311,74 @@ impl State {
                 is_proven: true,
                 ..Standing::default()
             };
-            let has_answered = other == node || (answers & (1 << other) != 0 && epoch == self.epoch);
             Voter {
                 node: NodeId(other as u32),
                 is_eligible: (self.isr | self.elr) & (1 << other) != 0,
                 is_running: true,
                 may_lead: true,
-                standing: has_answered.then_some(standing),
+                standing: (answers & (1 << other) != 0).then_some(standing),
             }
         };
-        let elr = members(self.elr).map(|node| NodeId(node as u32)).collect();
-        let needed = Quorum::new(None, self.assured.into(), elr).answers_needed(members(self.isr).count());
-        let needed = needed - usize::from(flaw == Some(Flaw::OneAnswerFewer));
-        match decide_by_quorum(&[node, (node + 1) % 3, (node + 2) % 3].map(voter), needed, Patience::Waiting)
-        {
+        let needed = self.answers_needed() - usize::from(flaw == Some(Flaw::OneAnswerFewer));
+        let voters: [Voter; N] = std::array::from_fn(|at| voter((node + at) % N));
+        match decide_by_quorum(&voters, needed, Patience::Waiting) {
             Verdict::Best(best) => Some(self.replicas[best.0 as usize].record),
             Verdict::Wait | Verdict::Stuck => None,
         }
     }
 }
 
-/// Returns a state in which a committed record is lost, if there is one.
-fn loss(flaw: Option<Flaw>) -> Option<State> {
-    let mut open =
-        vec![State::new(2, (3, 0)), State::new(2, (2, 1)), State::new(3, (2, 1)), State::new(2, (1, 3))];
+/// Returns the first failure among all states that can follow those in `open`.
+fn explore<const N: usize>(mut open: Vec<State<N>>, flaw: Option<Flaw>) -> Result<(), (Failure, State<N>)> {
     let (mut seen, mut next) = (BTreeSet::new(), Vec::new());
     while let Some(state) = open.pop() {
+        if state.switch == Switch::Confirmed
+            && state.answers_needed() > usize::from(len(state.isr | state.elr)) / 2 + 1
+        {
+            return Err((Failure::MajorityCannotElect, state));
+        }
         state.controller_steps(flaw, &mut next);
-        (0..3).for_each(|node| state.replica_steps(node, flaw, &mut next));
-        for mut state in next.drain(..) {
-            if !state.commit(flaw) {
-                return Some(state);
+        (0..N).for_each(|node| state.replica_steps(node, flaw, &mut next));
+        for mut new in next.drain(..).filter(|new| *new != state) {
+            if !new.commit(flaw) {
+                return Err((Failure::LosesRecord, new));
             }
-            if seen.insert(state) {
-                open.push(state);
+            let new = new.sorted();
+            if seen.insert(new) {
+                open.push(new);
             }
         }
     }
     println!("{} states", seen.len());
-    None
+    Ok(())
+}
+
+fn of_three(flaw: Option<Flaw>) -> Result<(), (Failure, State<3>)> {
+    let start = |(minimum, left)| State::new(0b111, minimum, Switch::Confirmed, left, flaw);
+    explore([(2, (3, 0)), (2, (2, 1)), (3, (2, 1)), (2, (1, 3))].map(start).into(), flaw)
+}
+
+/// The ISR begins with three, four or five members. A switch that is ahead comes at any step.
+fn of_five(flaw: Option<Flaw>) -> Result<(), (Failure, State<5>)> {
+    let start = |(isr, switch, left)| State::new(isr, 2, switch, left, flaw);
+    let starts = [
+        (0b11111, Switch::Ahead, (2, 0)),
+        (0b11111, Switch::Ahead, (1, 1)),
+        (0b01111, Switch::Ahead, (1, 1)),
+        (0b00111, Switch::Ahead, (1, 1)),
+        (0b11111, Switch::Confirmed, (1, 2)),
+    ];
+    explore(starts.map(start).into(), flaw)
 }
 
 #[test]
 fn no_order_of_steps_loses_a_committed_record() {
-    assert_eq!(loss(None), None);
+    assert_eq!(of_three(None), Ok(()));
+}
+
+#[test]
+fn any_majority_of_five_replicas_elects_and_loses_nothing() {
+    assert_eq!(of_five(None), Ok(()));
 }
 
 #[test]
@@ -261,6 +392,13 @@ fn each_rule_is_needed() {
         Flaw::CommittedIsrDoesNotCount,
         Flaw::AssuresAtOnce,
     ] {
-        assert!(loss(Some(flaw)).is_some(), "{flaw:?} loses nothing");
+        assert!(matches!(of_three(Some(flaw)), Err((Failure::LosesRecord, _))), "{flaw:?} loses nothing");
+    }
+    for (flaw, failure) in [
+        (Flaw::MinimumIsEnough, Failure::MajorityCannotElect),
+        (Flaw::SwitchForgetsAssured, Failure::LosesRecord),
+        (Flaw::SwitchKeepsProposals, Failure::LosesRecord),
+    ] {
+        assert_eq!(of_five(Some(flaw)).map_err(|(found, _)| found), Err(failure), "{flaw:?}");
     }
 }
