@@ -78,6 +78,8 @@ marks! {
     SegmentFileLacking,
     /// A repaired segment takes the place of the damaged one, and no checkpoint says so yet.
     SegmentReplaced,
+    /// The feature level rises to where a partition commits by a majority of its holders.
+    MajorityBegins,
     /// A follower truncates where its leader's log diverges.
     FollowerTruncates,
     /// A follower truncates records below its high watermark.

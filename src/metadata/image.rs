@@ -93,6 +93,8 @@ impl FeatureLevel {
     /// Nodes that support this level refuse to truncate committed records for a leader that could do better. At this
     /// level and above, the metadata holds the verdicts on such vetoes.
     pub const VETO: Self = Self(10);
+    /// At this level and above, a commit by quorum takes a majority of the ISR and the ELR.
+    pub const MAJORITIES: Self = Self(10);
     /// The highest level that this release can read and write.
     pub const HIGHEST: Self = Self(10);
 }

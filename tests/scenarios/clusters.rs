@@ -83,6 +83,43 @@ fn a_node_that_is_paused_while_it_stops_flushes_when_it_runs_again() {
     }
 }
 
+/// Kills two of five nodes at once, and returns how many batches are acknowledged while they are down.
+fn acked_without_two_of_five(first: usize, outdated: Option<usize>) -> u64 {
+    let ms = Duration::from_millis;
+    let kill = |node: usize| (ms(1500), Fault::Crash(node % 5, Crash::Kill));
+    let config = Config {
+        nodes: 5,
+        shards: vec![1; 5],
+        topics: vec![Topic { partitions: 1, replicas: 5, isr_min: 2, durability: Durability::Fsync }],
+        quorum: true,
+        outdated,
+        batches: 600,
+        producers: 1,
+        value_max: 16,
+        producer_rests: ms(50),
+        duration: ms(5000),
+        down: [ms(4000)..ms(4000), ms(4000)..ms(4000), ms(4000)..ms(4000)],
+        script: vec![kill(first), kill(first + 1)],
+        ..config::with(0, Features::default())
+    };
+    let mut world = World::new(config, ClusterBuilder, false);
+    let before = world.acked_until(ms(3000)).unwrap();
+    let acked = world.acked_until(ms(5000)).unwrap() - before;
+    let Outcome { violation, counts, .. } = world.run();
+    assert_eq!((violation, counts.kills), (None, 2));
+    acked
+}
+
+/// One node that is not upgraded keeps the older rule, under which an election needs four of the five replicas.
+#[test]
+fn five_replicas_that_commit_by_quorum_go_on_when_any_two_nodes_go_at_once() {
+    let stops = |outdated: fn(usize) -> Option<usize>| {
+        (0..5).filter(|&first| acked_without_two_of_five(first, outdated(first)) == 0).count()
+    };
+    assert_eq!(stops(|first| Some((first + 2) % 5)), 2, "two of the pairs include the leader");
+    assert_eq!(stops(|_| None), 0);
+}
+
 #[test]
 fn the_seeds_that_found_bugs_in_repairs_pass() {
     for (seed, bug) in [

@@ -114,6 +114,8 @@ pub struct Config {
     pub absences: bool,
     /// Whether acknowledged records may be lost. What replicas knew as committed must survive all the same (I15).
     pub allows_loss: bool,
+    /// A node that supports only the feature levels before majorities, until it restarts.
+    pub outdated: Option<usize>,
 }
 
 /// The two kinds of damage that a cluster promises to repair.
@@ -211,6 +213,7 @@ impl Config {
             aimed_marks: 0,
             absences: false,
             allows_loss: false,
+            outdated: None,
         }
     }
 

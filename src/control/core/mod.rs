@@ -138,6 +138,8 @@ pub struct Control {
     review: Review,
     /// State of the controller's task that reassigns the replicas of removed nodes.
     refill: Refill,
+    /// Whether the metadata may call for the feature level of majorities. The controller clears this if it does not.
+    may_await_majorities: bool,
     isr_proposals: IsrProposals,
     comparisons: Comparisons,
     /// When this node's partition leadership lease expires; `None` until the first lease is granted.
@@ -286,6 +288,7 @@ impl Control {
             is_leaderless: false,
             review: Review::default(),
             refill: Refill::default(),
+            may_await_majorities: true,
             isr_proposals: IsrProposals::default(),
             comparisons: Comparisons::default(),
             lease: None,
@@ -577,6 +580,7 @@ impl Control {
             self.on_own_entry(proposed, outcomes);
         }
         self.look_at_this_node();
+        self.look_for_majorities(&old, &delta);
         self.plan_balance();
         self.act_on_image(|core| {
             core.count_elections(&old, &delta);
@@ -608,6 +612,7 @@ impl Control {
         if let Some(proposed) = &mut self.proposal {
             proposed.in_doubt = true;
         }
+        self.may_await_majorities = true;
         self.take_over_placements(&old);
         self.look_at_this_node();
         self.act_on_image(|core| core.publish_all(&old));

@@ -25,6 +25,7 @@ use crate::limits::{
 use crate::plan::{Basis, Plan, Step};
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::command::{Command, ConfigChange, ConfigOp, Entry, PRODUCER_ID_BLOCK};
+use highwater_metadata::delta::Delta;
 use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::request::{Refusal, Request, Why};
 use highwater_metadata::security::SecurityChange;
@@ -66,6 +67,7 @@ enum Own {
     Stop,
     Depart,
     Fence,
+    Majorities,
 }
 
 /// A request that waits for a proposed metadata log entry to commit. The entry holds the request's commands, or the
@@ -278,6 +280,7 @@ impl Control {
         }
         if self.leads() && !self.retry.waits {
             all.extend(self.fences());
+            all.extend(self.raise_to_majorities().map(|command| (Own::Majorities, command)));
         }
         let may_reserve = self.is_registered || !all.is_empty();
         let reserves = self.ids.wants_block(self.id_queue.len());
@@ -286,6 +289,28 @@ impl Control {
             all.push((Own::ReserveIds, command));
         }
         all
+    }
+
+    /// Notes whether an entry may have made the feature level of majorities due, so that few entries cause a full scan.
+    pub(super) fn look_for_majorities(&mut self, old: &Image, delta: &Delta) {
+        let changed = self.image.topics_changed_since(old).map(AsRef::as_ref);
+        self.may_await_majorities =
+            self.may_await_majorities || !delta.nodes.is_empty() || self.image.awaits_majorities(changed);
+    }
+
+    /// Returns the command that raises the feature level, if a partition would commit by a majority of its holders
+    /// there and does not now (rule R64 in `shards/README.md`).
+    fn raise_to_majorities(&mut self) -> Option<Command> {
+        self.may_await_majorities =
+            self.may_await_majorities && self.image.awaits_majorities(self.image.topics().map(AsRef::as_ref));
+        self.may_await_majorities.then(|| {
+            let level = FeatureLevel::MAJORITIES;
+            tracing::info!(
+                "raising the feature level to {}, so that any majority of a partition's replicas can elect",
+                level.0
+            );
+            Command::SetFeatureLevel(level)
+        })
     }
 
     /// Returns the commands that fence the nodes which the failure detector considers dead.
@@ -466,6 +491,7 @@ impl Control {
             | (Own::TakeControl, Outcome::ControlTaken(_))
             | (Own::Defaults, Outcome::ClusterConfigSet(_))
             | (Own::Listeners, Outcome::NodeConfigSet(_))
+            | (Own::Majorities, Outcome::FeatureLevelSet(_))
             // The shard learns the result from its next assignment.
             | (Own::HandOver, Outcome::Elected(_))
             // A later pass looks again at partitions that could not be changed.
@@ -531,6 +557,7 @@ impl Control {
                 | Own::Unfence
                 | Own::TakeControl
                 | Own::Defaults
+                | Own::Majorities
                 | Own::Stop
                 | Own::Depart => {}
             }

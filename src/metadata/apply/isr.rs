@@ -41,7 +41,7 @@ impl Image {
         // The members have the wanted copies, so no other replica needs to be asked any more (rule R47).
         let confirmed = quorum
             .as_ref()
-            .map(|quorum| quorum.wanted)
+            .map(|quorum| quorum.wanted_of_proposed(isr.len()))
             .filter(|wanted| wanted.is_none() || isr.len() >= rules.effective_min(old));
         if confirmed.is_some() {
             (spoken.isr, spoken.elr) = (isr.clone(), Vec::new());

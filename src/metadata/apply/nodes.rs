@@ -316,6 +316,9 @@ impl Image {
             );
             return Err(Refusal::new(Why::InvalidRequest, words));
         }
+        if self.feature_level < FeatureLevel::MAJORITIES && level >= FeatureLevel::MAJORITIES {
+            self.begin_majorities(delta);
+        }
         if level != self.feature_level {
             self.feature_level = level;
             delta.cluster = true;

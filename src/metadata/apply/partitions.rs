@@ -9,7 +9,7 @@ use std::sync::Arc;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use imbl::OrdMap;
 
-use super::quorum::{commit, wanted};
+use super::quorum::{Copies, commit, wanted};
 use crate::command::{ElectLeaders, ElectionKind};
 use crate::delta::Delta;
 use crate::election::{Elect, Rules, Target, settle_under};
@@ -22,7 +22,7 @@ pub(super) fn rules(nodes: &OrdMap<NodeId, Arc<NodeInfo>>, settings: Settings) -
     Rules { isr_min: settings.isr_min, unclean: settings.unclean, nodes }
 }
 
-fn id_at(topic: TopicId, at: usize) -> PartitionId {
+pub(super) fn id_at(topic: TopicId, at: usize) -> PartitionId {
     PartitionId {
         topic,
         index: PartitionIndex(u32::try_from(at).expect("bounded by PARTITIONS_PER_TOPIC_MAX")),
@@ -71,7 +71,12 @@ impl Image {
         self.put_changed(id, changed, delta);
     }
 
-    fn put_changed(&mut self, topic: TopicId, changed: Vec<(usize, PartitionState)>, delta: &mut Delta) {
+    pub(super) fn put_changed(
+        &mut self,
+        topic: TopicId,
+        changed: Vec<(usize, PartitionState)>,
+        delta: &mut Delta,
+    ) {
         if !changed.is_empty() {
             delta.changed.extend(changed.iter().map(|(at, _)| id_at(topic, *at)));
             self.put_partitions(topic, changed);
@@ -121,7 +126,7 @@ impl Image {
     pub(super) fn on_settings_changed(
         &mut self,
         topic: TopicId,
-        before: (Settings, Option<usize>),
+        before: (Settings, Option<Copies>),
         delta: &mut Delta,
     ) {
         let known = self.topic_by_id(topic).expect("its settings changed");

@@ -1,27 +1,38 @@
-//! Keeps count of the copies of committed records where a quorum commits (rules R47, R48 and R51 in
+//! Keeps count of the copies of committed records where a quorum commits (rules R47, R48, R51 and R64 in
 //! `shards/README.md`).
 //!
 //! This module runs on the control core, and is pure and deterministic. The *holders* of a partition are its ISR and its
 //! ELR, and each committed record is on an *assured* number of them. That number falls at once with whatever may lower
 //! it, and rises only by the leader's ISR proposal, which *confirms* that its members have the wanted copies.
 
-use highwater_shards::ids::{NodeId, PartitionId};
+use highwater_shards::ids::{NodeId, PartitionId, TopicId};
 use highwater_shards::marks::{self, Branch};
-use highwater_shards::quorum::Quorum;
+use highwater_shards::quorum::{Quorum, wanted_among};
 
+use super::partitions::id_at;
+use crate::delta::Delta;
 use crate::election::Commit;
-use crate::image::{Image, PartitionState, Topic};
+use crate::image::{FeatureLevel, Image, PartitionState, Topic};
 use crate::topic_config;
 
-/// Returns how many replicas are to commit a record, given the topic's number. `None` means the whole ISR.
+/// How many copies a topic that commits by quorum asks for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Copies {
+    min: usize,
+    /// Whether a majority of the holders is wanted where that is more.
+    takes_majority: bool,
+}
+
+/// Returns how many replicas are to commit a record, given the topic's terms. `None` means the whole ISR.
 ///
 /// A reassignment that may end or be cancelled at any moment drops members of the ISR, so the others need every record.
-pub(super) fn wanted(of_topic: Option<usize>, state: &PartitionState) -> Option<usize> {
+pub(super) fn wanted(of_topic: Option<Copies>, state: &PartitionState) -> Option<usize> {
     let may_drop = match &state.adding[..] {
         [] => !state.removing.is_empty(),
         adding => adding.iter().any(|node| state.isr.contains(node)),
     };
-    of_topic.filter(|_| !may_drop)
+    let Copies { min, takes_majority } = of_topic.filter(|_| !may_drop)?;
+    Some(if takes_majority { wanted_among(state.isr.len() + state.elr.len(), min) } else { min })
 }
 
 /// Returns the rule under which a partition with `assured` copies changes.
@@ -46,19 +57,62 @@ impl Image {
         let (of_topic, state) = (self.quorum_of(topic), topic.partition(id.index)?);
         let assured = self.assured(id, of_topic, state)?;
         let mut quorum = Quorum::new(wanted(of_topic, state), assured, state.elr.clone());
+        quorum.wanted_min = of_topic.filter(|copies| copies.takes_majority).map(|copies| copies.min);
         quorum.allows_loss = self.settings_of(topic).unclean;
         Some(quorum)
     }
 
-    pub(super) fn quorum_of(&self, topic: &Topic) -> Option<usize> {
-        topic_config::quorum(&topic.config, self)
+    pub(super) fn quorum_of(&self, topic: &Topic) -> Option<Copies> {
+        let takes_majority = self.feature_level >= FeatureLevel::MAJORITIES;
+        topic_config::quorum(&topic.config, self).map(|min| Copies { min, takes_majority })
+    }
+
+    /// Whether the cluster can rise to [`FeatureLevel::MAJORITIES`], and one of `topics` would want more copies there.
+    #[doc(hidden)]
+    pub fn awaits_majorities<'a>(&self, mut topics: impl Iterator<Item = &'a Topic>) -> bool {
+        let gains = |topic: &Topic| {
+            self.quorum_of(topic).is_some_and(|now| {
+                let then = Copies { takes_majority: true, ..now };
+                topic.partitions.iter().any(|state| wanted(Some(then), state) != wanted(Some(now), state))
+            })
+        };
+        (FeatureLevel::QUORUM..FeatureLevel::MAJORITIES).contains(&self.feature_level)
+            && self.nodes.values().all(|node| node.feature_level >= FeatureLevel::MAJORITIES)
+            && topics.any(gains)
+    }
+
+    /// Prepares the partitions for [`FeatureLevel::MAJORITIES`], just before the level rises (rule R64).
+    pub(super) fn begin_majorities(&mut self, delta: &mut Delta) {
+        let topics: Vec<_> = self.topics_from(TopicId::default()).cloned().collect();
+        for topic in topics {
+            let Some(before) = self.quorum_of(&topic) else { continue };
+            assert!(!before.takes_majority, "the level rises once");
+            let after = Copies { takes_majority: true, ..before };
+            let mut changed = Vec::new();
+            for (at, state) in topic.partitions.iter().enumerate() {
+                // Any replica may be in a pending ISR proposal, so the present holders do not decide this.
+                if wanted_among(state.replicas.len(), before.min) == before.min {
+                    continue;
+                }
+                marks::reach(Branch::MajorityBegins);
+                // Without an entry, the records so far would count as having the copies that are wanted from now on.
+                let id = id_at(topic.id, at);
+                let assured = self.assured(id, Some(before), state);
+                self.assure(id, assured, wanted(Some(after), state));
+                // The new partition epoch voids a confirmation that was made for fewer copies.
+                let mut state = state.clone();
+                state.partition_epoch.0 += 1;
+                changed.push((at, state));
+            }
+            self.put_changed(topic.id, changed, delta);
+        }
     }
 
     /// Returns how many holders have each committed record, or `None` if all do.
     pub(super) fn assured(
         &self,
         id: PartitionId,
-        of_topic: Option<usize>,
+        of_topic: Option<Copies>,
         state: &PartitionState,
     ) -> Option<usize> {
         self.assured.get(&id).copied().or_else(|| wanted(of_topic, state))
@@ -76,7 +130,7 @@ impl Image {
     pub(super) fn recount(
         &mut self,
         id: PartitionId,
-        of_topic: Option<usize>,
+        of_topic: Option<Copies>,
         (old, new): (&PartitionState, &PartitionState),
     ) {
         let Some(assured) = self.assured(id, of_topic, old) else { return };

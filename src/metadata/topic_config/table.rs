@@ -141,7 +141,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         default: "isr",
         allowed: Allowed::OneOf(&["isr", "quorum"]),
         doc: "With 'isr', a record is committed when every in-sync replica has it. With 'quorum', the leader and \
-              enough of them to make min.insync.replicas, and at least two, suffice: a slow follower delays nothing.",
+              enough of them to make a majority and min.insync.replicas suffice: a slow follower delays nothing.",
     },
     Setting {
         name: DURABILITY,

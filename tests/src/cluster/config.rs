@@ -10,6 +10,7 @@ pub use crate::config::Config;
 use crate::config::{Damage, Features, Topic};
 use crate::disk::DiskConfig;
 use crate::rng::Rng;
+use crate::world::Fault;
 
 /// The lowest seed whose run has consumer groups. Runs with consumer groups take longer than the others.
 pub const GROUPS_FROM: u64 = 1 << 32;
@@ -160,10 +161,12 @@ pub fn with(seed: u64, features: Features) -> Config {
         aimed_marks: 0,
         absences: false,
         allows_loss: false,
+        outdated: None,
     };
     let config = if quorum { with_quorum(config, r) } else { config };
     let config = if (groups || transactions) && !r.chance(100) { with_few_records(config) } else { config };
     let config = if damages { with_damage(config, r) } else { config };
+    let config = if quorum && !config.repairs() { with_majorities(config) } else { config };
     let config = if forgets { with_deletions(config) } else { config };
     if aims { with_aims(config, r) } else { config }
 }
@@ -193,6 +196,25 @@ fn with_quorum(mut config: Config, r: &mut Rng) -> Config {
     if config.features.moves && r.chance(300) {
         config.relieve_every = Some(Duration::from_millis(2)..Duration::from_millis(r.range(10..60)));
         config.producer_rests = Duration::from_millis(r.range(20..200));
+    }
+    config
+}
+
+/// Gives some runs five nodes and a topic on four or five of them. In most of those, the feature level rises under load.
+fn with_majorities(mut config: Config) -> Config {
+    let r = &mut Rng::new(config.seed, "majorities", 0);
+    if !r.chance(350) {
+        return config;
+    }
+    config.nodes = 5;
+    config.shards.resize(5, 1);
+    config.topics[0].replicas = *r.pick(&[4, 5, 5, 5]);
+    if r.chance(700) {
+        let node = r.index(5);
+        config.outdated = Some(node);
+        config
+            .script
+            .push((config.peace + r.between(Duration::ZERO, config.duration / 2), Fault::Stop(node)));
     }
     config
 }

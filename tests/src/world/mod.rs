@@ -31,7 +31,7 @@ use highwater_shards::shard::{Machine, Shard};
 use highwater_shards::time::Instant;
 
 use crate::auditor::Auditor;
-use crate::checkers::{Verdict, broken, liveness};
+use crate::checkers::{Verdict, Violation, broken, liveness};
 use crate::client::{Act, Client, Role, Scene};
 use crate::config::Config;
 use crate::conn::{Conn, Up};
@@ -300,7 +300,7 @@ impl<B: Builder> World<B> {
 
     /// Runs until the final audit has passed or an invariant is broken.
     pub fn run(mut self) -> Outcome {
-        let verdict = self.run_to_the_end();
+        let verdict = self.run_until(None);
         (0..self.config.nodes).for_each(|node| self.count_repairs(node));
         let violation = verdict.and_then(|()| self.check_repairs()).and_then(|()| self.audit_remains()).err();
         self.counts.events = self.trace.events();
@@ -323,12 +323,22 @@ impl<B: Builder> World<B> {
         Outcome { hash: self.trace.hash(), counts: self.counts, marks: self.aims.reached, time, violation }
     }
 
-    fn run_to_the_end(&mut self) -> Verdict {
-        self.with_plane(|plane, cx| plane.begin(cx))?;
-        for node in 0..self.config.nodes {
-            self.restart(node)?;
+    /// Runs up to the time `until`, and returns how many batches have been acknowledged so far.
+    pub fn acked_until(&mut self, until: Duration) -> Result<u64, Violation> {
+        self.run_until(Some(Instant::ZERO + until))?;
+        let acked =
+            |client: &Client| if let Role::Producer(producer) = &client.role { producer.acked } else { 0 };
+        Ok(self.clients.iter().map(acked).sum())
+    }
+
+    fn run_until(&mut self, until: Option<Instant>) -> Verdict {
+        if self.now == Instant::ZERO {
+            self.with_plane(|plane, cx| plane.begin(cx))?;
+            for node in 0..self.config.nodes {
+                self.restart(node)?;
+            }
         }
-        while self.phase != Phase::Done {
+        while self.phase != Phase::Done && until.is_none_or(|until| self.now <= until) {
             let result = self.step();
             for line in self.judge.story().into_iter().flat_map(|story| story.drain(..)) {
                 self.trace.story(self.now, &line);

@@ -421,7 +421,8 @@ impl InSync {
         }
         // The others stop being holders, so these must have the wanted copies of all that is committed (rule R47).
         let committed = bar.high_watermark.max(bar.epoch_start);
-        if quorum.is_some_and(|(quorum, _)| self.end_among(proposed, quorum, bar.durability) < committed) {
+        let end = quorum.map(|(quorum, _)| self.end_of_proposed(proposed, quorum, bar.durability));
+        if end.is_some_and(|end| end < committed) {
             return None;
         }
         let mut isr = Vec::with_capacity(self.replicas.len());

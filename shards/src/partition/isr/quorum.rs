@@ -6,18 +6,29 @@ use crate::mail::Durability;
 use crate::quorum::Quorum;
 
 impl InSync {
-    /// Returns the end that the wanted number of `members` have reached, the leader among them.
-    pub(super) fn end_among(
+    /// Returns the end that `wanted` of the `members` have reached, the leader among them. `None` wants all.
+    fn end_among(
+        &self,
+        members: impl Fn(&Replica) -> bool,
+        wanted: Option<usize>,
+        durability: Durability,
+    ) -> Offset {
+        let ends = || self.replicas.iter().filter(|r| members(r)).map(|r| r.ends.of(durability));
+        let copies = ends().count().min(wanted.unwrap_or(usize::MAX));
+        // A partition has few replicas, so counting is faster than sorting them.
+        let reached = ends().filter(|&end| ends().filter(|&other| other >= end).count() >= copies).max();
+        reached.min(self.ends(self.this).map(|own| own.of(durability))).unwrap_or_default()
+    }
+
+    /// Returns the end that has its copies if `members` become the only holders.
+    pub(super) fn end_of_proposed(
         &self,
         members: impl Fn(&Replica) -> bool,
         quorum: &Quorum,
         durability: Durability,
     ) -> Offset {
-        let ends = || self.replicas.iter().filter(|r| members(r)).map(|r| r.ends.of(durability));
-        let copies = ends().count().min(quorum.wanted.unwrap_or(usize::MAX));
-        // A partition has few replicas, so counting is faster than sorting them.
-        let reached = ends().filter(|&end| ends().filter(|&other| other >= end).count() >= copies).max();
-        reached.min(self.ends(self.this).map(|own| own.of(durability))).unwrap_or_default()
+        let wanted = quorum.wanted_of_proposed(self.replicas.iter().filter(|r| members(r)).count());
+        self.end_among(members, wanted, durability)
     }
 
     /// Returns the end that has its copies both in the committed ISR and in a proposed one (rule R46).
@@ -25,9 +36,9 @@ impl InSync {
         if self.is_too_few(quorum) {
             return None;
         }
-        let end = self.end_among(|r| r.in_sync, quorum, durability);
+        let end = self.end_among(|r| r.in_sync, quorum.wanted, durability);
         Some(match self.isr_proposal {
-            Some(_) => end.min(self.end_among(|r| r.proposed, quorum, durability)),
+            Some(_) => end.min(self.end_of_proposed(|r| r.proposed, quorum, durability)),
             None => end,
         })
     }

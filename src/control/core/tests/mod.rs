@@ -1,5 +1,6 @@
 //! Tests of the control core, with a store and shards that act only when the test says so.
 
+mod elections;
 mod fencing;
 mod lives;
 mod load;
@@ -13,13 +14,14 @@ use std::sync::Arc;
 
 use highwater_shards::ids::{LeaderEpoch, PartitionIndex, TopicId};
 use highwater_shards::mail::{Assignment, IsrRefusal, PeerNode};
+use highwater_shards::repair::Directive;
 use rand_xoshiro::rand_core::RngCore;
 
 use super::*;
 use crate::io::{KeepId, Placements};
 use crate::limits::{DELTAS_MAX, ENTRY_BYTES_MAX, GATHER_MAX, RETRY_MAX};
 use highwater_metadata::command::{Command, CreateTopic, Stage};
-use highwater_metadata::image::{DiskId, FeatureLevel, Incarnation};
+use highwater_metadata::image::{DiskId, FeatureLevel, Incarnation, RegistrationEpoch};
 use highwater_metadata::request::{
     AlterConfig, ConfigChange, ConfigOp, ConfigResource, MorePartitions, NewTopic, NodeChange, TopicRef,
 };
@@ -32,6 +34,7 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Disk {
     image: Image,
     lives: u64,
+    clean_stop: Option<RegistrationEpoch>,
 }
 
 /// A test harness for one run of a node: the real control core, with a fake disk and fake shards.
@@ -61,6 +64,8 @@ struct FakeShard {
     replies: Vec<(ConnId, Token, Reply)>,
     nodes: Vec<PeerNode>,
     refused: Vec<(PartitionId, IsrRefusal)>,
+    /// How long the shard was last told to wait for other replicas when it is elected.
+    election_wait: Option<Duration>,
     lease: Option<Instant>,
     stopping: bool,
 }
@@ -78,6 +83,7 @@ impl World {
                 node: ME,
                 incarnation: Incarnation(disk.lives),
                 feature_level: FeatureLevel::HIGHEST,
+                clean_stop: disk.clean_stop,
                 ..RegisterNode::default()
             },
             shards,
@@ -211,6 +217,7 @@ impl World {
                 state.nodes = nodes.to_vec();
             }
             FromControl::IsrRefused { partition, refusal, .. } => state.refused.push((partition, refusal)),
+            FromControl::Repair(Directive::Elected(all)) => state.election_wait = Some(all[0].wait),
             FromControl::CatchUpLimit(_) | FromControl::Repair(_) => {}
             FromControl::Handoff(..) | FromControl::Placed(..) => unreachable!("nothing changes shards"),
             FromControl::Lease { until } => state.lease = Some(until),

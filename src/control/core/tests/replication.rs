@@ -6,7 +6,6 @@ use super::fencing::OTHER;
 use super::*;
 use crate::limits::{BALANCE_EVERY, DEPART_MAX, LEAVE_MAX, LINGER};
 use highwater_metadata::command::{ElectLeaders, ElectionKind};
-use highwater_metadata::image::RegistrationEpoch;
 
 impl World {
     /// Starts two nodes that both hold the partitions of one topic. The node under test has one shard and leads every

@@ -88,3 +88,80 @@ fn a_deleted_topic_leaves_no_count_behind() {
 fn the_setting_needs_a_feature_level_of_its_own() {
     assert_eq!(topic_config::feature_level_of_value("highwater.commit", Some("isr")), FeatureLevel::QUORUM);
 }
+
+/// Returns five nodes at the level before majorities, which all hold a partition with a minimum ISR of 2.
+fn of_five() -> World {
+    let mut world = by_quorum("fsync");
+    world.reassign(Some(&[1, 2, 3, 4, 5])).unwrap();
+    world.propose_isr(&[1, 2, 3, 4, 5]).unwrap();
+    world.propose_isr(&[1, 2, 3, 4, 5]).unwrap();
+    assert_eq!(world.copies(), Some((Some(2), 2, 4)));
+    world
+}
+
+impl World {
+    fn begin_majorities(&mut self) -> Delta {
+        self.apply(Command::SetFeatureLevel(FeatureLevel::MAJORITIES)).0
+    }
+
+    fn awaits_majorities(&self) -> bool {
+        self.0.awaits_majorities(self.0.topics().map(AsRef::as_ref))
+    }
+}
+
+#[test]
+fn older_records_count_as_a_majority_only_once_the_leader_confirms_that() {
+    let mut world = of_five();
+    assert!(world.begin_majorities().changed.contains(&HELD));
+    assert_eq!(world.copies(), Some((Some(3), 2, 4)));
+    world.propose_isr(&[1, 2, 3, 4, 5]).unwrap();
+    assert_eq!(world.copies(), Some((Some(3), 3, 3)));
+}
+
+#[test]
+fn the_switch_voids_a_proposal_that_would_add_holders() {
+    let mut world = of_five();
+    world.propose_isr(&[1, 2, 3]).unwrap();
+    let before = world.epochs();
+    world.begin_majorities();
+    assert_eq!(world.proposal_of(1, before, &[1, 2, 3, 4, 5]), Err(Why::Conflict));
+}
+
+#[test]
+fn the_majority_follows_the_holders_with_each_confirmation() {
+    let mut world = of_five();
+    world.begin_majorities();
+    world.propose_isr(&[1, 2, 3, 4, 5]).unwrap();
+    world.fence(1);
+    world.fence(2);
+    assert_eq!((world.seen(), world.copies()), (seen(3, &[3, 4, 5], &[1, 2]), Some((Some(3), 3, 3))));
+    world.propose_isr(&[3, 4, 5]).unwrap();
+    assert_eq!(world.copies(), Some((Some(2), 2, 2)));
+    world.unfence(1);
+    world.unfence(2);
+    world.propose_isr(&[1, 2, 3, 4, 5]).unwrap();
+    assert_eq!(world.copies(), Some((Some(3), 3, 3)), "one confirmation is enough for two more holders");
+    world.propose_isr(&[2, 3, 4, 5]).unwrap();
+    assert_eq!(world.copies(), Some((Some(3), 3, 2)));
+    world.configure("min.insync.replicas", "4");
+    assert_eq!(world.copies(), Some((Some(4), 3, 2)));
+}
+
+#[test]
+fn the_level_is_awaited_only_where_it_changes_a_commit() {
+    let mut three = by_quorum("fsync");
+    assert!(!three.awaits_majorities());
+    three.reassign(Some(&[3, 4, 5])).unwrap();
+    three.propose_isr(&[1, 2, 3, 4]).unwrap();
+    assert!(!three.awaits_majorities(), "a move adds holders only while the whole ISR commits");
+    assert!(by_quorum("fsync").begin_majorities().changed.is_empty());
+
+    let mut five = of_five();
+    assert!(five.awaits_majorities());
+    five.configure("min.insync.replicas", "3");
+    assert!(!five.awaits_majorities());
+    five.configure("min.insync.replicas", "2");
+    let Command::RegisterNode(old) = register(NodeId(6), 1) else { unreachable!() };
+    five.done(Command::RegisterNode(RegisterNode { feature_level: FeatureLevel::TIERS, ..old }));
+    assert!(!five.awaits_majorities());
+}

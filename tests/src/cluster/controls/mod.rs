@@ -394,7 +394,9 @@ impl Plane<SimWire> for Planes {
             placement: Placement::default(),
             // Few coordinators last for the usual 3 s while there are faults.
             first_rebalance_delay: Duration::from_millis(*cx.rng.pick(&[0, 100, 3000])),
-            feature_level: if cx.config.quorum || cx.config.forgets || cx.config.aims() {
+            feature_level: if cx.config.outdated == Some(node) && self.members[node].host.life == 0 {
+                FeatureLevel::TIERS
+            } else if cx.config.quorum || cx.config.forgets || cx.config.aims() {
                 FeatureLevel::HIGHEST
             } else if cx.config.groups || cx.config.transactions || cx.config.repairs() {
                 FeatureLevel::REPAIR

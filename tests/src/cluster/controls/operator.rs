@@ -91,7 +91,7 @@ impl Planes {
                 // Without fsync, or on a bad disk, a topic with fewer replicas than
                 // its minimum ISR would promise less than it was created for.
                 let same = now.replicas.len();
-                let most = cx.config.nodes.min(3);
+                let most = cx.config.nodes.min(3).max(cx.config.topics[id.topic.0 as usize - 1].replicas);
                 let count = if may_shrink { 1 + cx.rng.index(most) } else { same.min(most) };
                 let mut nodes: Vec<NodeId> = (0..cx.config.nodes).map(node_id).collect();
                 let chosen = (0..count).map(|_| nodes.swap_remove(cx.rng.index(nodes.len())));
