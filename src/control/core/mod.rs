@@ -581,6 +581,7 @@ impl Control {
         }
         self.look_at_this_node();
         self.look_for_majorities(&old, &delta);
+        self.note_clean_stops(&old);
         self.plan_balance();
         self.act_on_image(|core| {
             core.count_elections(&old, &delta);

@@ -8,19 +8,21 @@ use std::time::Duration;
 
 use highwater_metadata::command::{Command, HANDOVER_WEIGHT};
 use highwater_metadata::image::{FeatureLevel, Image};
-use highwater_shards::ids::{PartitionId, ShardId};
+use highwater_shards::ids::{LeaderEpoch, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::mail::{Assignment, FromControl};
 use highwater_shards::repair::{Directive, Elected, Handover, Peer, Reason};
 
 use super::Control;
 use crate::io::Output;
 
-/// After a clean stop or an unclean election, an elected replica waits for the others only for this share of the time.
+/// After its partition's clean stop or an unclean election, an elected replica waits for the others only for this share of the time.
 const SHORT_WAIT_SHARE: u32 = 10;
 
 #[derive(Debug)]
 pub(super) struct Comparisons {
     wait: Duration,
+    /// The partitions that stopped cleanly with this node, each with the leader epoch of its next election.
+    clean_stops: BTreeMap<PartitionId, LeaderEpoch>,
     /// The list of nodes that was last sent to the shards.
     peers: Arc<[Peer]>,
     /// The requests that are not proposed yet. Shards repeat them, so one that fails is dropped.
@@ -29,7 +31,12 @@ pub(super) struct Comparisons {
 
 impl Default for Comparisons {
     fn default() -> Self {
-        Self { wait: Duration::from_secs(30), peers: Arc::new([]), handovers: BTreeMap::new() }
+        Self {
+            wait: Duration::from_secs(30),
+            clean_stops: BTreeMap::new(),
+            peers: Arc::new([]),
+            handovers: BTreeMap::new(),
+        }
     }
 }
 
@@ -69,6 +76,27 @@ impl Control {
         }
     }
 
+    /// If the entry that followed `old` has registered this node after a clean stop, notes the partitions whose last
+    /// in-sync replica it was, and which have had no leader since (rule R65 in `shards/README.md`).
+    pub(super) fn note_clean_stops(&mut self, old: &Image) {
+        let (node, register) = (self.node(), &self.config.register);
+        let (Some(before), Some(now)) = (old.nodes.get(&node), self.this()) else { return };
+        let has_registered = now.incarnation == register.incarnation && now.epoch != before.epoch;
+        // The mark outlasts later crashes, and a backup has it too. It counts only for the registration that it names.
+        if !has_registered || register.clean_stop != Some(before.epoch) {
+            return;
+        }
+        for topic in self.image.topics() {
+            let states = (0..).map(PartitionIndex).zip(&topic.partitions);
+            for (index, state) in
+                states.filter(|(_, state)| state.last_leader == Some(node) && state.replicas.len() > 1)
+            {
+                let next = LeaderEpoch(state.leader_epoch.0 + 1);
+                self.comparisons.clean_stops.insert(topic.partition_id(index), next);
+            }
+        }
+    }
+
     /// Sends the terms for those of `assignments` that commit by quorum, or in which this node leads alone.
     pub(super) fn tell_elected(&mut self, shard: ShardId, view: &Image, assignments: &[Assignment]) {
         let quorums: BTreeMap<_, _> =
@@ -79,7 +107,9 @@ impl Control {
         };
         let terms = assignments.iter().filter(may_ask).filter_map(|assignment| {
             let state = view.partition(assignment.partition)?;
-            let is_short = state.recovering || self.config.register.clean_stop.is_some();
+            let follows_clean_stop =
+                self.comparisons.clean_stops.get(&assignment.partition) == Some(&state.leader_epoch);
+            let is_short = state.recovering || follows_clean_stop;
             let wait = self.comparisons.wait / if is_short { SHORT_WAIT_SHARE } else { 1 };
             Some(Elected::new(assignment.partition, state.elr.clone(), wait))
         });

@@ -56,9 +56,13 @@ fn the_last_replica_in_sync_waits_briefly_after_its_clean_stop_and_not_after_a_l
 #[test]
 fn a_replica_that_stopped_cleanly_while_another_went_on_waits_long() {
     let mut world = World::of_a_pair();
-    world.fence_elsewhere(ME);
     world.mark_clean_stop();
-    world.fence_elsewhere(OTHER);
+    // The node is down, so these entries reach only the log from which it starts again.
+    for node in [ME, OTHER] {
+        let image = &mut world.disk.image;
+        let commands = vec![Command::FenceNode { node, epoch: image.nodes[&node].epoch }];
+        image.apply(Revision(image.revision.0 + 1), &Entry { commands });
+    }
     assert_eq!(world.restarted().election_wait(), LONG);
 }
 

@@ -41,7 +41,7 @@ impl Planes {
             self.append(Entry { commands }, None, cx);
         }
         // The other seeds stand for a cluster that can still be downgraded.
-        if cx.config.aims() && cx.rng.chance(850) {
+        if cx.config.aims() && cx.rng.chance(850) && cx.config.outdated.is_none() {
             self.append(Entry { commands: vec![Command::SetFeatureLevel(FeatureLevel::HIGHEST)] }, None, cx);
         }
         for (at, made) in (1..).zip(&cx.config.topics) {
