@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::ids::{Lsn, PartitionId, ShardId};
+use crate::ids::{Lsn, Offset, PartitionId, ShardId};
 
 /// A place in one shard's journal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -60,6 +60,16 @@ impl Arrival {
 pub struct Homes {
     pub placed: BTreeMap<PartitionId, ShardId>,
     pub arrivals: BTreeMap<PartitionId, Arrival>,
+    pub(crate) disputed: BTreeMap<PartitionId, Disputed>,
+}
+
+/// A log on whose owner the node's files disagree. No checkpoint and no note is believed of it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Disputed {
+    /// The log start and end that the files show it to have reached.
+    pub start: Offset,
+    pub end: Offset,
+    pub is_replicated: bool,
 }
 
 impl Homes {
@@ -67,7 +77,11 @@ impl Homes {
     pub fn new(placed: BTreeMap<PartitionId, ShardId>, mut arrivals: BTreeMap<PartitionId, Arrival>) -> Self {
         arrivals
             .retain(|partition, arrival| placed.get(partition).is_none_or(|&shard| shard == arrival.shard));
-        Self { placed, arrivals }
+        Self { placed, arrivals, disputed: BTreeMap::new() }
+    }
+
+    pub(crate) fn of(&self, partition: PartitionId) -> Option<ShardId> {
+        self.placed.get(&partition).or(self.arrivals.get(&partition).map(|arrival| &arrival.shard)).copied()
     }
 }
 

@@ -56,6 +56,8 @@ marks! {
     ArrivalRestored,
     /// Recovery has only the folder of a log that has arrived from another shard.
     ArrivalRebuilt,
+    /// A node's files disagree on which shard has a log.
+    LogDisputed,
     /// Recovery finds the checkpoint damaged.
     CheckpointDamaged,
     /// Recovery finds the checkpoint older than the journal.
@@ -80,6 +82,12 @@ marks! {
     SegmentReplaced,
     /// The feature level rises to where a partition commits by a majority of its holders.
     MajorityBegins,
+    /// A read meets a batch of another history than its log's.
+    ForeignBatchRead,
+    /// A rebuilt log's leader epochs are compared with another replica's.
+    EpochsCompared,
+    /// A rebuilt log takes over another replica's leader epochs, and is read again.
+    EpochsAdopted,
     /// A follower truncates where its leader's log diverges.
     FollowerTruncates,
     /// A follower truncates records below its high watermark.

@@ -20,6 +20,8 @@ pub(crate) mod data_dir;
 #[cfg(feature = "node")]
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod fronts;
+#[cfg(feature = "node")]
+mod homes;
 #[cfg(feature = "metrics")]
 mod http;
 #[cfg(feature = "metrics")]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use highwater_shards::handoff::{Arrival, Homes};
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::storage::budgets::Budgets;
+use highwater_shards::log::storage::claims::check_homes;
 use highwater_shards::log::storage::{Owned, StorageConfig};
 use highwater_shards::reactor::boot::{Listen, ShardExit, ShardSetup};
 use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
@@ -14,7 +15,7 @@ use highwater_shards::shard::{Fairness, Shard, ShardConfig};
 
 use super::data_dir::DataDir;
 use super::fronts::{Fronts, Protocol};
-use super::{NodeError, listeners};
+use super::{NodeError, homes, listeners};
 use crate::config::{Config, CorePlan, Memory, memory_limit};
 use crate::kafka::{Kafka, KafkaConfig};
 use crate::metadata::image::Image;
@@ -45,7 +46,13 @@ pub(super) fn shard_setups(
         file >> 20,
         (most * count as u64) >> 20
     );
-    let homes = Arc::new(Homes::new(image.local_shards().collect(), arrivals.iter().cloned().collect()));
+    let stored = Homes::new(image.local_shards().collect(), arrivals.iter().cloned().collect());
+    let replicas = |partition| {
+        let own = image.partition(partition).filter(|state| state.replicas.contains(&config.cluster.node_id));
+        own.map_or(0, |state| state.replicas.len())
+    };
+    let shards = u16::try_from(count).expect("the plan is bounded by its keys");
+    let homes = Arc::new(check_homes(stored, shards, &mut homes::Files(data_dir), replicas));
     // A program's own code on the cores may count on partitions staying where they are.
     let moves_partitions =
         count > 1 && config.cores.balance.unwrap_or(protocols.iter().all(|protocol| protocol.is_movable));
@@ -82,7 +89,7 @@ pub(super) fn shard_setups(
     fairness.turn_bytes = TURN_BYTES;
     fairness.disk_window_bytes = config.storage.disk_window_bytes.map(|bytes| bounded(bytes) as usize);
     let mut owned = vec![BTreeSet::new(); count];
-    for (partition, shard) in image.local_shards() {
+    for (&partition, shard) in &homes.placed {
         if let Some(owned) = owned.get_mut(usize::from(shard.0)) {
             owned.insert(partition);
         }

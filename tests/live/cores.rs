@@ -1,6 +1,8 @@
 //! Tests partitions and connections that change cores, and cores that are kept for chosen topics.
 
+use std::fs;
 use std::io::{Read, Write};
+use std::path::PathBuf;
 
 use kafka_protocol::messages::FetchRequest;
 
@@ -73,6 +75,61 @@ fn a_partition_moves_under_a_producer_and_a_waiting_fetch_and_stays_after_a_kill
     assert!(node.stop().success());
     let (ok, said) = highwater(&["log", "inspect", home.data.to_str().unwrap()]);
     assert!(ok, "{said}");
+}
+
+/// Copies the files of a running node that `names` lists, once it has written checkpoints.
+fn copies_of(home: &Home, names: &[&str]) -> Vec<(PathBuf, Vec<u8>)> {
+    let (ok, said) = run(home, "log verify");
+    assert!(ok, "{said}");
+    names
+        .iter()
+        .map(|name| home.data.join(name))
+        .map(|path| (path.clone(), fs::read(path).unwrap()))
+        .collect()
+}
+
+#[test]
+fn a_single_replica_keeps_all_records_when_files_from_before_its_handoffs_come_back() {
+    let names = ["journal-0/checkpoint", "journal-1/checkpoint", "metadata.redb"];
+    let home = Home::new("older")
+        .two_shards()
+        .set("storage.journal_file_bytes", "5MiB")
+        .set("cores.balance", "false");
+    let mut node = home.start();
+    let mut sent = 0_i32;
+    let mut write = || {
+        let record = batch(1, Producer::NOBODY, &[(None, Some(&sent.to_be_bytes()))]);
+        let answer = wait_for("an append", || {
+            Conn::open(home.client).ok()?.produce("t", 0, &record).ok().filter(|answer| answer.0 == NONE)
+        });
+        assert_eq!(answer.1, i64::from(sent), "records are lost");
+        sent += 1;
+        sent
+    };
+    Conn::open(home.client).unwrap().create_topic("t", 1, &[]);
+    for older in 1..1 << names.len() {
+        move_to(&home, "t", 0);
+        write();
+        let copies = copies_of(&home, &names);
+        move_to(&home, "t", 1);
+        write();
+        copies_of(&home, &[]);
+        // Only the new owner's journal has this record.
+        write();
+        node.kill();
+        for (_, (path, bytes)) in copies.iter().enumerate().filter(|(bit, _)| older >> bit & 1 == 1) {
+            println!("round {older}: {} is older", path.display());
+            fs::write(path, bytes).unwrap();
+        }
+        node = home.start();
+        let count = write();
+        let values = Conn::open(home.client)
+            .unwrap()
+            .read_all("t", 0, 0)
+            .into_iter()
+            .map(|record| record.value.unwrap());
+        assert!(values.eq((0..count).map(|n| n.to_be_bytes().to_vec())));
+    }
 }
 
 /// Moves a partition twice, and waits each time until its only client needs no message between shards any more.

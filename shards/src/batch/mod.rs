@@ -353,6 +353,17 @@ pub fn parse_header(bytes: &[u8]) -> Result<BatchHeader, BatchError> {
     })
 }
 
+/// Whether a stored batch belongs to another history than its log, in which `epoch_of` gives an offset's leader epoch
+/// (rule R62). A batch without records never does: it stands for committed records, and its epoch may be a guess.
+#[inline]
+pub(crate) fn is_foreign(batch: &[u8], epoch_of: impl FnOnce(Offset) -> Option<LeaderEpoch>) -> bool {
+    let h: &[u8; HEADER_BYTES] = batch.first_chunk().expect("a stored batch was checked");
+    // The log start may lie within the batch.
+    let last = Offset(u64::from_be_bytes(field(h, 0))).plus(u32::from_be_bytes(field(h, 23)).into());
+    let epoch = LeaderEpoch(u32::from_be_bytes(field(h, 12)));
+    epoch_of(last).is_some_and(|known| known != epoch) && field(h, 57) != [0; 4]
+}
+
 /// Whether `bytes` begin with a batch of format 2 that has the transactional attribute. Nothing else is checked.
 #[inline]
 #[cfg_attr(not(internals), doc(hidden))]

@@ -18,6 +18,7 @@
 //! | checkpoint that names damage | 5 | 202bc83 |
 //! | checkpoint that names a partition which has left the shard | 6 | c56f91f |
 //! | checkpoint that names tombstones which a copied or repaired log may lack | 7 | COMMIT7 |
+//! | checkpoint that names unconfirmed epochs, which earlier releases rebuild | 5 | COMMIT8 |
 //! | segment | 1 | 4281d30 |
 //! | adopted segment and its layout | 1 | 100c05a |
 
@@ -25,6 +26,7 @@ pub mod adopted;
 pub mod checkpoint;
 pub mod compaction;
 pub mod disk;
+mod history;
 pub mod journal;
 #[cfg(test)]
 mod random;

@@ -4,6 +4,8 @@
 //! the leader's. A consumer uses it to detect a truncation of records that it has already read (KIP-101, KIP-279,
 //! KIP-320).
 
+use std::ops::Range;
+
 use crate::ids::{LeaderEpoch, Offset};
 use crate::mail::EpochEnd;
 
@@ -33,14 +35,20 @@ impl EpochCache {
         self.entries.push(Entry { epoch, start });
     }
 
-    /// Records that the batch at `base` has `epoch`, although later offsets are known already.
-    pub(super) fn correct(&mut self, epoch: LeaderEpoch, base: Offset) {
-        if self.epoch_of(base) != Some(epoch) {
-            self.entries
-                .retain(|e| (e.epoch < epoch && e.start < base) || (e.epoch > epoch && e.start > base));
-            let at = self.entries.partition_point(|e| e.epoch < epoch);
-            self.entries.insert(at, Entry { epoch, start: base });
+    /// Records that `offsets` have `epoch`, in a log that ends at `log_end`. Returns whether that is news.
+    pub(super) fn correct(&mut self, epoch: LeaderEpoch, offsets: Range<Offset>, log_end: Offset) -> bool {
+        let Range { start, end } = offsets;
+        if start >= end || [start, Offset(end.0 - 1)].map(|offset| self.epoch_of(offset)) == [Some(epoch); 2]
+        {
+            return false;
         }
+        let behind = self.epoch_of(end).filter(|_| end < log_end).map(|epoch| Entry { epoch, start: end });
+        let later = self.entries.split_off(self.entries.partition_point(|e| e.start < end));
+        self.entries.retain(|e| e.epoch <= epoch && e.start < start);
+        for entry in [Entry { epoch, start }].into_iter().chain(behind).chain(later) {
+            self.begin(entry.epoch, entry.start);
+        }
+        true
     }
 
     /// Returns each leader epoch with its first offset, in ascending order, for a checkpoint.
@@ -163,6 +171,20 @@ mod tests {
         c.start_at(Offset(90));
         assert_eq!(c.to_list(), [(LeaderEpoch(6), Offset(90))]);
         assert_eq!(EpochCache::from_list(&c.to_list()).to_list(), c.to_list());
+    }
+
+    #[test]
+    fn a_correction_moves_the_boundaries_no_further_than_it_must() {
+        let corrected = |epoch, offsets: Range<u64>| {
+            let mut c = cache();
+            c.correct(LeaderEpoch(epoch), Offset(offsets.start)..Offset(offsets.end), Offset(25));
+            Vec::from_iter(c.to_list().into_iter().map(|(epoch, start)| (epoch.0, start.0)))
+        };
+        assert_eq!(corrected(3, 12..14), [(1, 0), (3, 10), (6, 20)]);
+        assert_eq!(corrected(3, 5..6), [(1, 0), (3, 5), (6, 20)]);
+        assert_eq!(corrected(1, 12..14), [(1, 0), (3, 14), (6, 20)]);
+        assert_eq!(corrected(2, 8..20), [(1, 0), (2, 8), (6, 20)]);
+        assert_eq!(corrected(3, 15..25), [(1, 0), (3, 10)]);
     }
 
     #[test]

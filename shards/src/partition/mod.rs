@@ -10,6 +10,7 @@ pub mod epochs;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod follower;
 pub(crate) mod footprint;
+mod history;
 pub mod isr;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod leader;

@@ -104,9 +104,7 @@ impl Partition {
     /// Derives the state from the next batch behind a hole that was repaired.
     pub(crate) fn derive(&mut self, now: Instant, header: &BatchHeader, base: Offset, batch: &[u8]) {
         self.derived_end = None;
-        if let Some(epoch) = LeaderEpoch::from_wire(header.leader_epoch) {
-            self.epochs.correct(epoch, base.max(self.log_start));
-        }
+        self.learn_epoch(header);
         self.record_producer(now, header, base, self.settled());
         if let Some(entry) = Entry::of(header, base, batch) {
             self.record_transactional(entry, Offset::ZERO);

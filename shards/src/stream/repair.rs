@@ -14,7 +14,11 @@
 //! Stalled     38
 //! Succeed     39
 //! StartAnew   40
+//! WantEpochs  48
+//! Epochs      49   joined i32, high_watermark u64, end u64, count u32, then for each: epoch i32, start u64
 //! ```
+//!
+//! Those from 48 on need feature level 10.
 
 use bytes::{BufMut, Bytes};
 
@@ -87,6 +91,33 @@ pub(crate) struct Supply {
     pub batches: Bytes,
 }
 
+/// The answer to [`Repair::WantEpochs`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Epochs {
+    pub joined: Option<LeaderEpoch>,
+    pub high_watermark: Offset,
+    /// The offset up to which the last epoch is known to last.
+    pub end: Offset,
+    /// Each epoch with its first offset. Both ascend, and the offsets stay below `end`.
+    pub starts: Vec<(LeaderEpoch, Offset)>,
+}
+
+impl Epochs {
+    fn read(f: &mut Fields<'_>) -> Result<Self, StreamError> {
+        let mut all =
+            Self { joined: epoch(f)?, high_watermark: f.offset()?, end: f.offset()?, starts: Vec::new() };
+        for _ in 0..f.u32()? {
+            let (epoch, start) = (epoch(f)?, f.offset()?);
+            let follows = |epoch: &LeaderEpoch| {
+                start < all.end && all.starts.last().is_none_or(|last| last.0 < *epoch && last.1 < start)
+            };
+            let epoch = epoch.filter(follows).ok_or(StreamError::Impossible("leader epochs out of order"))?;
+            all.starts.push((epoch, start));
+        }
+        Ok(all)
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Repair {
     Standing(Standing),
@@ -106,6 +137,9 @@ pub(crate) enum Repair {
     Succeed,
     /// A leader before feature level 10 lets a follower with holes empty its log. Followers recopy instead.
     StartAnew,
+    /// A replica whose leader epochs were read from its segments asks for those of the other.
+    WantEpochs,
+    Epochs(Epochs),
 }
 
 /// A message `M` of replication, or one of repair.
@@ -128,6 +162,8 @@ impl Encoder {
             Repair::Stalled => 38,
             Repair::Succeed => 39,
             Repair::StartAnew => 40,
+            Repair::WantEpochs => 48,
+            Repair::Epochs(_) => 49,
         };
         self.put(kind, |out| {
             out.put_u32(handle.0);
@@ -157,6 +193,16 @@ impl Encoder {
                     out.put_u64(from.0);
                     out.put_i32(wire(*last_epoch));
                 }
+                Repair::WantEpochs => {}
+                Repair::Epochs(e) => {
+                    out.put_i32(wire(e.joined));
+                    [e.high_watermark, e.end].iter().for_each(|o| out.put_u64(o.0));
+                    out.put_u32(u32::try_from(e.starts.len()).expect("only the newest are told"));
+                    for (epoch, start) in &e.starts {
+                        out.put_i32(epoch.wire());
+                        out.put_u64(start.0);
+                    }
+                }
                 Repair::Diverges(EpochEnd { epoch, end }) => {
                     out.put_i32(epoch.wire());
                     out.put_u64(end.0);
@@ -178,7 +224,7 @@ fn epoch(fields: &mut Fields<'_>) -> Result<Option<LeaderEpoch>, StreamError> {
 
 impl<M: Message> Message for WithRepair<M> {
     fn read(kind: u8, f: &mut Fields<'_>) -> Result<Self, StreamError> {
-        if !(32..=40).contains(&kind) {
+        if !(32..=40).contains(&kind) && !(48..=49).contains(&kind) {
             return M::read(kind, f).map(Self::Plain);
         }
         let handle = f.handle()?;
@@ -228,6 +274,8 @@ impl<M: Message> Message for WithRepair<M> {
                 let epoch = epoch(f)?.ok_or(StreamError::Impossible("a negative leader epoch"))?;
                 Repair::Diverges(EpochEnd { epoch, end: f.offset()? })
             }
+            48 => Repair::WantEpochs,
+            49 => Repair::Epochs(Epochs::read(f)?),
             38 => Repair::Stalled,
             39 => Repair::Succeed,
             _ => Repair::StartAnew,
@@ -269,6 +317,25 @@ mod tests {
             Repair::Succeed,
             Repair::StartAnew,
         ]
+    }
+
+    fn of_epochs(starts: [(u32, u64); 2]) -> Vec<Repair> {
+        let starts = starts.map(|(epoch, start)| (LeaderEpoch(epoch), Offset(start))).into();
+        vec![Repair::Epochs(Epochs { end: Offset(9), starts, ..Epochs::default() }), Repair::WantEpochs]
+    }
+
+    #[test]
+    fn epochs_survive_their_bytes_only_if_they_are_in_order() {
+        let read =
+            |starts| Result::from_iter(Messages::<WithRepair<FromLeader>>::new(&frame(of_epochs(starts))));
+        let good = [(1, 0), (4, 8)];
+        assert_eq!(
+            read(good),
+            Ok(Vec::from_iter(of_epochs(good).into_iter().map(|m| WithRepair::Repair(Handle(9), m))))
+        );
+        for bad in [[(4, 0), (4, 8)], [(1, 8), (4, 8)], [(1, 0), (4, 9)]] {
+            assert_eq!(read(bad), Err(StreamError::Impossible("leader epochs out of order")));
+        }
     }
 
     fn frame(messages: Vec<Repair>) -> Bytes {

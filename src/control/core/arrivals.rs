@@ -99,6 +99,12 @@ impl Notes {
         self.unwritten.insert(partition);
     }
 
+    /// Drops the note of a partition that another shard has recovered, because the database was an older copy.
+    pub fn forget(&mut self, partition: PartitionId) {
+        self.unstored.retain(|(of, _)| *of != partition);
+        self.unwritten.extend(self.all.remove(&partition).map(|_| partition));
+    }
+
     pub fn on_arrived(&mut self, partition: PartitionId, shard: ShardId) {
         self.last.entry(partition).and_modify(|last| *last = shard);
     }

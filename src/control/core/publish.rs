@@ -199,6 +199,7 @@ impl Control {
             }
             if self.image.local_shard(partition) != Some(shards[0]) {
                 self.image.put_local_shard(partition, shards[0]);
+                self.arrivals.forget(partition);
                 changes.push((partition, Some(shards[0])));
             }
         }

@@ -37,6 +37,8 @@ pub struct Host {
     placements: BTreeMap<PartitionId, ShardId>,
     /// The notes of handoffs. They survive a restart too.
     arrivals: BTreeMap<PartitionId, Arrival>,
+    /// An older copy of the placements and the notes, which takes their place when the node ends.
+    older: Option<Homes>,
     /// The id of the node's pending proposal to the metadata log, if any.
     /// A proposal is pending until the node learns its outcome.
     pub proposal: Option<ProposalId>,
@@ -84,6 +86,7 @@ impl Host {
             awaits_entry: false,
             placements: BTreeMap::new(),
             arrivals: BTreeMap::new(),
+            older: None,
             proposal: None,
             term: 0,
             clean: None,
@@ -126,7 +129,15 @@ impl Host {
         Homes::new(self.placements.clone(), self.arrivals.clone())
     }
 
+    /// Has the node start next time with the placements and notes that it has now.
+    pub fn keep_older_homes(&mut self) {
+        self.older = self.older.take().or_else(|| Some(self.homes()));
+    }
+
     pub fn end(&mut self) {
+        if let Some(older) = self.older.take() {
+            (self.placements, self.arrivals) = (older.placed, older.arrivals);
+        }
         self.control = None;
         self.ready = false;
     }

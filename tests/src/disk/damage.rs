@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use highwater_shards::ids::PartitionId;
-use highwater_shards::log::disk::{FileName, SECTOR};
+use highwater_shards::log::disk::{FileName, FileNo, SECTOR};
 
 use super::SimDisk;
 use super::folders::partition_of;
@@ -30,11 +30,34 @@ impl SimDisk {
         self.backup = self.all_files().into_iter().map(|file| (file, self.content(file))).collect();
     }
 
+    /// Keeps a copy of a segment that is about to be cut or removed, on a disk that is to be damaged.
+    pub(super) fn copy_before_truncation(&mut self, file: FileName) {
+        let is_plain = matches!(file, FileName::Segment(name) if !name.is_adopted());
+        if is_plain && (self.is_rotten || !self.backup.is_empty()) && self.folders.find(file).is_some() {
+            self.truncated.insert(file, self.content(file));
+        }
+    }
+
+    /// Puts such a copy in the place of a segment that has gone on with other batches, if there is one.
+    fn undo_truncation(&mut self) -> Option<FileName> {
+        let differs = |&(&file, copy): &(&FileName, &Bytes)| {
+            self.folders.find(file).is_some()
+                && self.content(file).iter().zip(copy).any(|(now, then)| now != then)
+        };
+        let file = *self.truncated.iter().find(differs)?.0;
+        let copy = self.truncated.remove(&file)?;
+        self.overwrite(file, copy.to_vec());
+        Some(file)
+    }
+
     /// Damages one file, or all at once, and says how.
     pub fn damage(&mut self, is_running: bool) -> Option<String> {
         self.is_rotten = true;
         if !is_running && self.rng.chance(60) {
             return Some(self.replace_all());
+        }
+        if let Some(file) = self.undo_truncation() {
+            return Some(format!("{file} is a copy from before a truncation"));
         }
         let mut files = self.all_files();
         // Segments would outnumber the other kinds.
@@ -124,7 +147,7 @@ impl SimDisk {
         "all files are older copies".to_owned()
     }
 
-    fn all_files(&self) -> Vec<FileName> {
+    pub(crate) fn all_files(&self) -> Vec<FileName> {
         let journals = self.journals.keys().map(|&file| FileName::Journal(file));
         let checkpoint = self.checkpoint.as_ref().map(|_| FileName::Checkpoint);
         journals.chain(checkpoint).chain(self.folders.files().map(|(file, _)| file)).collect()
@@ -135,7 +158,11 @@ impl SimDisk {
         partition_of(file).and(self.folders.find(file)).is_some_and(|inode| inode.borrow().link.is_some())
     }
 
-    fn content(&self, file: FileName) -> Bytes {
+    pub(crate) fn read_journal_now(&self, file: FileNo, position: u64, len: u32) -> Bytes {
+        self.journals[&file].borrow().read(position, len)
+    }
+
+    pub(crate) fn content(&self, file: FileName) -> Bytes {
         match file {
             FileName::Journal(no) => self.journals[&no].borrow().read(0, u32::MAX),
             FileName::Checkpoint => self.checkpoint.clone().unwrap_or_default(),

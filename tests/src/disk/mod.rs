@@ -179,6 +179,8 @@ pub struct SimDisk {
     checkpoint: Option<Bytes>,
     folders: Folders,
     backup: damage::Backup,
+    /// Segments as they were before they were last cut or removed.
+    truncated: damage::Backup,
     in_flight: BTreeMap<OpNo, InFlight>,
     /// The number of the last change to any file or folder. Changes are numbered in order.
     changes: u64,
@@ -197,6 +199,7 @@ impl SimDisk {
             checkpoint: None,
             folders: Folders::default(),
             backup: BTreeMap::new(),
+            truncated: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             changes: 0,
             rng,
@@ -206,6 +209,7 @@ impl SimDisk {
     /// Takes the partitions' folders from another shard's disk. On a real node, all shards see the same ones.
     pub fn take_folders(&mut self, from: &mut Self) {
         std::mem::swap(&mut self.folders, &mut from.folders);
+        std::mem::swap(&mut self.truncated, &mut from.truncated);
         self.changes = self.changes.max(from.changes);
     }
 
@@ -314,6 +318,7 @@ impl SimDisk {
                 if file == FileName::Checkpoint {
                     return Err("the checkpoint is replaced, never removed".into());
                 }
+                self.copy_before_truncation(file);
                 InFlight::Remove { file }
             }
             DiskOp::RemoveFolder { partition, .. } => InFlight::RemoveFolder { partition },
@@ -413,6 +418,7 @@ impl SimDisk {
     fn cut(&mut self, file: FileName, len: u64) -> Result<InFlight, String> {
         let partition = in_folder(file)?;
         self.check_not_removed(file, partition)?;
+        self.copy_before_truncation(file);
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         let inode = self.folders.find(file).map(Rc::clone);
         let put_behind = |f: &InFlight| match (f, &inode) {

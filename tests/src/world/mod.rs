@@ -14,6 +14,7 @@ mod conns;
 mod counts;
 mod damage;
 mod faults;
+mod homes;
 mod links;
 mod nodes;
 mod remains;

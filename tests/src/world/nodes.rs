@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_shards::ids::{ConnId, ShardId};
+use highwater_shards::log::storage::claims::check_homes;
 use highwater_shards::mail::{FromControl, ToControl};
 use highwater_shards::shard::{FatalReason, Input, Machine, Output};
 use highwater_shards::time::Instant;
@@ -372,6 +373,12 @@ impl<B: Builder> World<B> {
         if homes.is_some() {
             self.nodes[node].holder.get_or_insert(0);
         }
+        let replicas = self.config.topics.iter().map(|topic| topic.replicas).min().unwrap_or(0);
+        let homes = homes.map(|homes| {
+            let placed = homes.placed.clone();
+            let replicas = |partition| if placed.contains_key(&partition) { replicas } else { 0 };
+            check_homes(homes, self.config.shards[node], &mut self.nodes[node], replicas)
+        });
         let homes = Arc::new(homes.unwrap_or_default());
         for shard in self.shards(node) {
             let (seed, front, homes) = (self.dice.machine.draw(), self.wire.front(), Arc::clone(&homes));

@@ -113,6 +113,9 @@ pub struct Damage {
     /// The offset below which the log may lack tombstones and markers, because it has records from a compacted log. 0 if
     /// its own compaction has got that far. This alone is no damage.
     pub removed: Offset,
+    /// Whether the log's leader epochs were read from its segments, which may be older copies, and no other replica's
+    /// were compared with them yet.
+    pub has_unconfirmed_epochs: bool,
 }
 
 /// A partition's state for one idempotent producer, used to detect duplicate and out-of-order batches.

@@ -7,6 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::super::disk::{DiskEvent, DiskOp, FileName, OpNo, SegmentName};
+use super::super::history::History;
 use super::super::segment::SegmentMeta;
 use super::super::segment::format::{BadHeader, SEGMENT_HEADER_BYTES, Seed, SegmentHeader};
 use super::super::segment::scan::{Check, FIRST_FRAME, Frame, Scanned, Scanner};
@@ -42,6 +43,7 @@ pub struct Cleaning {
     /// batches, so that the producer state can be rebuilt from the log.
     producers: Map<ProducerId, Offset>,
     rule: Rule,
+    history: History,
     phase: Phase,
     source: Source,
     /// Index ranges into `segments`. The segments of each range are merged into one new segment.
@@ -172,6 +174,7 @@ impl Cleaning {
             window_bytes: limits.window_bytes.max(SEGMENT_HEADER_BYTES),
             producers,
             rule,
+            history: History::default(),
             phase: Phase::Map { has_batch: false },
             source: Source::at(first.unwrap_or(0)),
             groups: VecDeque::new(),
@@ -217,6 +220,12 @@ impl Cleaning {
     pub(crate) fn removing_below(mut self, offset: Offset) -> Self {
         self.rule.removable = offset;
         self
+    }
+
+    /// Makes the job fail at a batch of another history, which must not supersede any record.
+    #[must_use]
+    pub(in crate::log) fn within(self, history: History) -> Self {
+        Self { history, ..self }
     }
 
     /// Makes the job remove the records of the transactions that `ledger` lists as aborted. If `removes_markers` is
@@ -413,6 +422,9 @@ impl Cleaning {
             Scanned::Frame(frame) => {
                 if frame.base < source.end.max(segment.base) || frame.end() > segment.end {
                     return Next::Damaged(Damage::Order);
+                }
+                if self.history.excludes(&window[frame.batch.clone()]) {
+                    return Next::Damaged(Damage::Foreign);
                 }
                 source.position = frame.end_position();
                 source.end = frame.end();

@@ -212,4 +212,7 @@ pub enum Damage {
     /// A batch overlaps the previous batch or lies outside the segment's offset range.
     #[error("a batch overlaps the previous one or exceeds the segment's offsets")]
     Order,
+    /// A batch has another leader epoch than the log has at its offset.
+    #[error("a batch was truncated from the log: the file is an older copy")]
+    Foreign,
 }

@@ -181,6 +181,14 @@ pub enum ReadFault {
         /// Byte position of the damage in the segment.
         position: u64,
     },
+    /// The read reached a batch whose leader epoch is not the one that the log has at its offset.
+    #[error("{}: {file}.log has a batch at offset {offset} that was truncated: the file is an older copy", .file.partition)]
+    Foreign {
+        /// The segment that holds the batch.
+        file: SegmentName,
+        /// The batch's base offset.
+        offset: Offset,
+    },
     /// A disk read failed.
     #[error("{}: {file}.log could not be read: {error}. Check the disk", .file.partition)]
     Failed {

@@ -13,6 +13,7 @@ use crate::batch::{self, BatchError};
 use crate::ids::{LeaderEpoch, Offset};
 use crate::log::compaction::output::{Output, Todo};
 use crate::log::disk::{DiskError, DiskEvent, FileName, SegmentName};
+use crate::log::history::History;
 use crate::log::segment::SegmentMeta;
 
 const WRITE_BYTES: usize = 256 * 1024;
@@ -87,7 +88,7 @@ impl Rewrite {
     }
 
     /// Returns what is to happen next. Call this only while no disk operation is under way.
-    pub fn next(&mut self) -> Next {
+    pub fn next(&mut self, history: &History) -> Next {
         loop {
             if let Some(todo) = self.todo.pop_front() {
                 return Next::Disk(todo);
@@ -100,7 +101,7 @@ impl Rewrite {
             if !self.gap.is_empty() && !is_full {
                 return Next::Wants(self.gap.clone());
             }
-            match self.walk.as_mut().map_or(Step::End, Walk::step) {
+            match self.walk.as_mut().map_or(Step::End, |walk| walk.step(history)) {
                 Step::Read { position, len } => {
                     let file = FileName::Segment(self.walk.as_ref().expect("it asked").name);
                     return Next::Disk(Todo::Read { file, position, len });

@@ -10,6 +10,7 @@ use crate::batch::{BatchBuilder, BatchError, filler, put_patched};
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::log::compaction::output::Todo;
 use crate::log::disk::{DiskError, DiskEvent, FileName, OpNo, SegmentName};
+use crate::log::history::History;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{
     FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES, Seed, SegmentHeader, put_frame_header,
@@ -63,7 +64,7 @@ fn walk_with(
 ) -> (Vec<u64>, Vec<(u64, u64)>) {
     let (mut bases, mut gaps) = (Vec::new(), Vec::new());
     for _ in 0..100 {
-        match walk.step() {
+        match walk.step(&History::default()) {
             Step::Read { position, len } => walk.on_read(read(position, len)).unwrap(),
             Step::Batch(frame, _) => bases.push(frame.base.0),
             Step::Gap(gap) => gaps.push((gap.start.0, gap.end.0)),
@@ -157,7 +158,7 @@ impl Job {
     /// Carries out disk operations until there is something else to do.
     fn run(&mut self) -> Next {
         loop {
-            let todo = match self.rewrite.next() {
+            let todo = match self.rewrite.next(&History::default()) {
                 Next::Disk(todo) => todo,
                 other => return other,
             };

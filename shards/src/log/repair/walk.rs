@@ -1,7 +1,8 @@
 //! Goes through a segment, checks every bit, and reports the offsets that its damaged parts held.
 //!
 //! The walk trusts no index. Behind damage it looks for the next frame byte by byte, so that damage to one batch costs
-//! one batch. The CRC of a frame is seeded with the segment's name, so other bytes do not pass for one.
+//! one batch. The CRC of a frame is seeded with the segment's name, so other bytes do not pass for one. A batch of another
+//! history counts as damage.
 
 use std::ops::Range;
 
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use crate::batch::{self, MAGIC};
 use crate::ids::Offset;
 use crate::log::disk::{DiskError, SegmentName};
+use crate::log::history::History;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{FRAME_HEADER_BYTES, Seed, SegmentHeader};
 use crate::log::segment::scan::{BadFrame, Check, FIRST_FRAME, Frame, Scanned, Scanner};
@@ -52,7 +54,7 @@ impl Walk {
         Self { name, segment, position: 0, next, has_skipped: false, window, asked: 0, is_file_over: false }
     }
 
-    pub fn step(&mut self) -> Step {
+    pub fn step(&mut self, history: &History) -> Step {
         let seed = Seed::of_segment(&self.name);
         while self.position < self.segment.bytes {
             let scan =
@@ -69,6 +71,9 @@ impl Walk {
                 _ => scan(Check::All),
             };
             let skipped = match scanned {
+                Scanned::Frame(frame) if history.excludes(&self.window[frame.batch.clone()]) => {
+                    frame.end_position() - self.position
+                }
                 Scanned::Frame(frame) if self.next <= frame.base && frame.end() <= self.segment.end => {
                     return self.gap_before(frame.base).unwrap_or_else(|| self.take(frame));
                 }

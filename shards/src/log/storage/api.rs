@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::batch::BatchHeader;
-use crate::ids::{Offset, PartitionId};
+use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::log::checkpoint::LogState;
 use crate::log::compaction::CleanerLimits;
 use crate::log::journal::{JournalConfig, Marker, RecoveryReport};
@@ -140,6 +140,13 @@ pub trait Noted {
     /// For a tiered log, returns the offset before which records are deleted, and that from which they must be kept.
     fn retained(&self, _: Slot) -> Option<Range<Offset>> {
         None
+    }
+
+    /// Returns the leader epochs that the log's batches must have, each with its first offset. An empty list turns that
+    /// check off.
+    #[doc(hidden)]
+    fn epochs(&self, _: Slot) -> Vec<(LeaderEpoch, Offset)> {
+        Vec::new()
     }
 
     /// Returns [`Damage::derived_end`](crate::log::checkpoint::Damage::derived_end).

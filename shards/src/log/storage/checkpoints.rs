@@ -477,7 +477,9 @@ impl Storage {
             left += 1;
         }
         let changes = log.changes;
-        let damage = Damage { removed, ..self.damaged.get(&slot).cloned().unwrap_or_default() };
+        let mut damage = self.damaged.get(&slot).cloned().unwrap_or_default();
+        damage.removed = removed;
+        damage.has_unconfirmed_epochs = log.has_unconfirmed_epochs && !log.segments.is_empty();
         syncing.open.insert(slot, Open { state, damage, left, changes });
     }
 

@@ -25,6 +25,7 @@ use super::{Noted, RepairEvent, Stop, Storage, StorageEvent, UnderWay};
 use crate::ids::Offset;
 use crate::log::compaction::{Cleaning, Done, Due, Failure, Job, Outcome, Sealed, due};
 use crate::log::disk::{DiskError, DiskEvent, FileName, OpNo, SegmentName};
+use crate::log::history::History;
 use crate::log::segment::SegmentMeta;
 use crate::log::{Note, Slot};
 use crate::time::Instant;
@@ -314,7 +315,7 @@ impl Storage {
         if has_holes || noted.derived_end(slot).is_some() || self.is_rewriting(slot) {
             return Look::Nothing;
         }
-        if self.handoffs.is_leaving(slot) {
+        if self.handoffs.is_leaving(slot) || (log.has_unconfirmed_epochs && !noted.epochs(slot).is_empty()) {
             return Look::Nothing;
         }
         let damaged = self.compactions.damaged.get(&slot);
@@ -387,6 +388,7 @@ impl Storage {
             let cleaning =
                 if due.upto > due.dirty_from { Cleaning::new(job) } else { Cleaning::of_clean(job) };
             let cleaning = cleaning
+                .within(History(noted.epochs(slot)))
                 .with_transactions(ledger, noted.is_fully_replicated(slot))
                 .removing_below(noted.removable_below(slot));
             self.compactions.job = Some(Running { slot, cleaning: Box::new(cleaning) });

@@ -98,6 +98,17 @@ impl Storage {
         std::mem::take(&mut self.has_lost_logs)
     }
 
+    /// Returns [`Damage::has_unconfirmed_epochs`], which [`Self::damage`] leaves out: such a log lacks nothing so far.
+    pub(crate) fn has_unconfirmed_epochs(&self, slot: Slot) -> bool {
+        self.live(slot).is_some_and(|log| log.has_unconfirmed_epochs)
+    }
+
+    pub(crate) fn confirm_epochs(&mut self, slot: Slot) {
+        if self.log_mut(slot).is_some_and(|log| std::mem::take(&mut log.has_unconfirmed_epochs)) {
+            self.compact_soon(slot);
+        }
+    }
+
     /// Sets [`Damage::is_tail_suspect`].
     pub(crate) fn suspect_tail(&mut self, slot: Slot, is_suspect: bool) {
         if is_suspect || self.damaged.contains_key(&slot) {

@@ -118,7 +118,9 @@ impl Storage {
     pub(crate) fn obstacle(&self, slot: Slot) -> Option<&'static str> {
         let Some(log) = self.live(slot) else { return Some("its log is being removed") };
         let has_failed = self.handoffs.leaving.as_ref().is_some_and(|leaving| leaving.has_failed);
-        let is_checked = self.scrubber.is_urgent_for(slot) || self.damaged.contains_key(&slot);
+        let is_checked = self.scrubber.is_urgent_for(slot)
+            || self.damaged.contains_key(&slot)
+            || log.has_unconfirmed_epochs;
         let own = (has_failed || is_checked).then_some("its files are being checked or repaired");
         self.hindrance(log.partition).or(own)
     }

@@ -1,19 +1,20 @@
 //! Tells recovery which of the partitions in this shard's files are still its own.
 //!
-//! A checkpoint and a journal may be older than a handoff. The node's database has the last word ([`Homes`]):
+//! A checkpoint and a journal may be older than a handoff. [`Homes`] has the last word (`claims.rs`):
 //!
 //! - What this shard has stored of a partition that is now elsewhere is skipped.
 //! - So is what it has stored of an earlier stay. The log then starts from the state with which it arrived.
+//! - A disputed log starts from its folder, and the journal only adds what follows.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::Storage;
 use super::log::Tidy;
-use crate::handoff::{Homes, Position};
-use crate::ids::PartitionId;
-use crate::log::Lsn;
+use super::{Storage, StorageEvent};
+use crate::handoff::{Disputed, Homes, Position};
+use crate::ids::{Offset, PartitionId};
 use crate::log::checkpoint::{Checkpoint, LogState};
+use crate::log::{Lsn, Note, Slot};
 use crate::marks::{self, Branch};
 
 impl Storage {
@@ -23,9 +24,24 @@ impl Storage {
     }
 
     pub(super) fn is_elsewhere(&self, partition: PartitionId) -> bool {
-        let Homes { placed, arrivals } = &*self.handoffs.homes;
-        let home = arrivals.get(&partition).map(|arrival| &arrival.shard).or(placed.get(&partition));
-        home.is_some_and(|&shard| shard != self.config.journal.shard)
+        self.handoffs.homes.of(partition).is_some_and(|shard| shard != self.config.journal.shard)
+    }
+
+    /// Whether this shard has won a disputed log.
+    pub(super) fn has_won(&self, partition: PartitionId) -> bool {
+        self.handoffs.homes.disputed.contains_key(&partition) && !self.is_elsewhere(partition)
+    }
+
+    /// Passes over a journal entry of a disputed log if its segments are further, and returns whether it did. Such an
+    /// entry may be of an earlier stay. `next` is the end of a batch, or 0 for a note.
+    pub(super) fn skips_entry(&mut self, slot: Slot, next: Offset, lsn: Lsn) -> bool {
+        let known = self.replayed(slot);
+        known.in_segments = known.in_segments.filter(|&end| next <= end);
+        let skips = known.in_segments.is_some();
+        if let Some(log) = self.log_mut(slot).filter(|_| skips) {
+            (log.moved.lsn, log.last) = (lsn, lsn);
+        }
+        skips
     }
 
     /// Returns the position at which the partition has arrived in this journal, if it came from another shard.
@@ -36,14 +52,15 @@ impl Storage {
     }
 
     /// Returns whether a record of the checkpoint is about a stay that has ended, and notes that.
-    pub(super) fn has_left(&mut self, state: &LogState, is_tomb: bool) -> bool {
+    pub(super) fn has_left(&mut self, state: &LogState) -> bool {
         let partition = state.partition;
+        if self.has_won(partition) {
+            return true;
+        }
         if let Some(since) = self.arrived_at(partition) {
             return state.is_departure() || state.moved < since;
         }
-        // Without a note the placement may be outdated, as it is after the number of shards has changed.
-        let is_sure = is_tomb || self.handoffs.homes.arrivals.contains_key(&partition);
-        let has_left = state.is_departure() || (is_sure && self.is_elsewhere(partition));
+        let has_left = state.is_departure() || self.is_elsewhere(partition);
         if has_left {
             self.depart(partition, state.noted);
         }
@@ -51,12 +68,13 @@ impl Storage {
     }
 
     /// Restores the logs that have arrived since the checkpoint. Returns whether there were any, and those for which
-    /// only their folders are left, because they are empty or the checkpoint is an older copy.
+    /// only their folders are left, because they are empty or disputed, or the checkpoint is an older copy.
     pub(super) fn restore_arrivals(&mut self) -> (bool, VecDeque<PartitionId>) {
-        let (mut is_any, mut missing) = (false, VecDeque::new());
+        let disputed = self.handoffs.homes.disputed.keys().copied();
+        let (mut is_any, mut missing) = (false, VecDeque::from_iter(disputed.filter(|&of| self.has_won(of))));
         for (&partition, arrival) in &Arc::clone(&self.handoffs.homes).arrivals {
             let is_known = self.slot(partition).is_some() || self.removals.tombs.contains_key(&partition);
-            if is_known || self.arrived_at(partition).is_none() {
+            if is_known || self.has_won(partition) || self.arrived_at(partition).is_none() {
                 continue;
             }
             marks::reach(Branch::ArrivalRestored);
@@ -90,7 +108,26 @@ impl Storage {
                 self.store_handoff(partition, renewed);
             }
         }
-        self.handoffs.homes = Arc::default();
         is_cut
+    }
+
+    /// Gives the disputed logs their start, makes them suspect, and has the outcome stored.
+    pub(super) fn end_disputes(&mut self) {
+        let homes = std::mem::take(&mut self.handoffs.homes);
+        for (&partition, &Disputed { start, end, is_replicated }) in &homes.disputed {
+            self.checkpoints.want();
+            if homes.of(partition) != Some(self.config.journal.shard) {
+                continue;
+            }
+            self.checkpoints.need();
+            let (slot, note) = (self.open(partition), Note::Started { start });
+            if self.start(slot) < Some(start) && self.note(self.now, slot, note).is_ok() {
+                self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted: false });
+            }
+            // A single replica that is suspect waits for an operator, so only a known loss makes it one.
+            if is_replicated || self.end(slot) < Some(end) {
+                self.suspect_tail(slot, true);
+            }
+        }
     }
 }

@@ -85,6 +85,8 @@ pub(super) struct Log {
     /// Whether files were created in or removed from the log's folder since the folder was last synced.
     pub folder_unsynced: bool,
     pub tidy: Tidy,
+    /// See [`Damage::has_unconfirmed_epochs`](crate::log::checkpoint::Damage::has_unconfirmed_epochs).
+    pub has_unconfirmed_epochs: bool,
     /// A pending file operation that removes what a failed write left behind. It runs before any other work on the log.
     pub leftover: Option<Box<Amendment>>,
     /// The file update in progress. Updates run one at a time, so that the log's files change in the right order.
@@ -201,6 +203,7 @@ impl Log {
             index_unsynced: false,
             folder_unsynced: false,
             tidy: Tidy::Unknown,
+            has_unconfirmed_epochs: false,
             leftover: None,
             work: None,
             key: None,

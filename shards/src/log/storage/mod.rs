@@ -21,7 +21,7 @@
 //! A storage that repairs ([`Storage::repair`]) knows what each log lacks (`damage.rs`). Recovery (`salvage.rs`) and the
 //! scrubber (`scrub.rs`) find that out, and the damaged segments are written anew (`rewrites.rs`).
 //!
-//! A log can go to the storage of another shard while it runs (`handoff.rs`, `homes.rs`).
+//! A log can go to the storage of another shard while it runs (`handoff.rs`, `homes.rs`, `claims.rs`).
 //!
 //! A *note* is a journal entry that truncates a log, advances the log start offset, or deletes the log.
 //!
@@ -48,6 +48,8 @@ mod adoption;
 mod api;
 pub mod budgets;
 mod checkpoints;
+#[doc(hidden)]
+pub mod claims;
 mod compaction;
 mod damage;
 mod handoff;

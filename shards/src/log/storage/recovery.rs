@@ -250,11 +250,11 @@ impl Storage {
         self.restore_lacking(state, damage, holes);
     }
 
-    pub(super) fn restore_lacking(&mut self, mut state: LogState, damage: Option<Damage>, holes: Vec<Hole>) {
+    pub(super) fn restore_lacking(&mut self, mut state: LogState, mut damage: Option<Damage>, holes: Vec<Hole>) {
         if self.rebuild().is_some() {
             let since = self.arrived_at(state.partition).unwrap_or(Lsn::ZERO);
             (state.moved, state.noted) = (since, since);
-        } else if self.has_left(&state, is_tomb(&state) && damage.is_none()) {
+        } else if self.has_left(&state) {
             return;
         }
         if is_tomb(&state) && damage.is_none() {
@@ -276,6 +276,8 @@ impl Storage {
         let may_grow = |last: &SegmentMeta| last.generation == 0 && damaged_to < Some(last.base);
         log.is_growing = !is_rebuilt && log.segments.last().is_some_and(may_grow);
         log.index = IndexState::Unknown;
+        log.has_unconfirmed_epochs = (is_rebuilt && self.repairs)
+            || damage.as_mut().is_some_and(|damage| std::mem::take(&mut damage.has_unconfirmed_epochs));
         log.tidy = if is_rebuilt { Tidy::Rebuilt } else { Tidy::AsLeft };
         if is_rebuilt {
             // It is not known which parts of a rebuilt log are durable.
@@ -287,6 +289,9 @@ impl Storage {
         let slot = self.add(log);
         self.note_expiry(slot);
         *self.replayed(slot) = Replayed::of(&state);
+        if self.has_won(state.partition) {
+            self.replayed(slot).in_segments = Some(holes.first().map_or(state.end, |hole| hole.end));
+        }
         let first =
             self.log(slot).and_then(|log| log.segments.first()).map_or(Offset::ZERO, |first| first.base);
         let is_start_unknown = is_rebuilt && state.start < first;
@@ -339,6 +344,9 @@ impl Storage {
     ) {
         self.note_durable();
         let Some(slot) = self.replayed_log(partition, lsn) else { return };
+        if self.skips_entry(slot, base.plus(header.offsets()), lsn) {
+            return;
+        }
         let is_first = self.meet(slot, base, lsn);
         let log = self.log(slot).expect("it was just found");
         let is_unknown = is_first && log.segments.is_empty() && log.end == Offset::ZERO;
@@ -428,6 +436,9 @@ impl Storage {
             }
         }
         let Some(slot) = self.replayed_log(partition, lsn) else { return };
+        if self.skips_entry(slot, Offset::ZERO, lsn) {
+            return;
+        }
         let is_noted = lsn <= self.replayed(slot).noted;
         self.replayed(slot).on_note(note);
         let recovery = self.recovery().expect("entries are replayed in recovery");
@@ -493,6 +504,7 @@ impl Storage {
                 self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted: false });
             }
         }
+        self.end_disputes();
         let report = StorageReport {
             start,
             logs: self.by_id.len() as u64,
@@ -586,7 +598,7 @@ impl Storage {
 ///
 /// In a marker, `state.moved` is the position of the deleted log's last journal entry. Recovery skips the partition's
 /// entries up to that position.
-fn is_tomb(state: &LogState) -> bool {
+pub(super) fn is_tomb(state: &LogState) -> bool {
     state.segments.is_empty()
         && state.end == Offset::ZERO
         && state.noted == state.moved

@@ -10,12 +10,13 @@ use bytes::Bytes;
 use super::index::IndexState;
 use super::scrub::time_for;
 use super::work::Work;
-use super::{RepairEvent, Stop, Storage, StorageEvent, UnderWay};
+use super::{Noted, RepairEvent, Stop, Storage, StorageEvent, UnderWay};
 use crate::batch::BatchError;
 use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use crate::log::compaction::GENERATION_MAX;
 use crate::log::disk::{ASIDE, DiskEvent, FolderName, SegmentName};
 use crate::log::journal::Urgency;
+use crate::log::history::History;
 use crate::log::repair::{Next, Rewrite, Walk};
 use crate::log::segment::SegmentMeta;
 use crate::log::{Note, Slot};
@@ -183,13 +184,13 @@ impl Storage {
         self.rewriting.as_ref().filter(|r| r.waits == Waits::No).map(|r| r.rests_until)
     }
 
-    pub(super) fn step_rewrite(&mut self) {
+    pub(super) fn step_rewrite(&mut self, noted: &dyn Noted) {
         let (now, rate) = (self.now, self.repair_rate());
         let may_go_on =
             |r: &&mut Box<Rewriting>| matches!(r.waits, Waits::No | Waits::ForLog) && r.rests_until <= now;
         let Some(rewriting) = self.rewriting.as_mut().filter(may_go_on) else { return };
         let slot = rewriting.slot;
-        match rewriting.job.next() {
+        match rewriting.job.next(&History(noted.epochs(slot))) {
             Next::Disk(todo) => {
                 (rewriting.waits, rewriting.rests_until) =
                     (Waits::ForDisk, now + time_for(todo.bytes() / 2, rate));

@@ -62,8 +62,8 @@ impl Storage {
         }
         if self.is_running() {
             self.step_loan();
-            self.step_scrub();
-            self.step_rewrite();
+            self.step_scrub(noted);
+            self.step_rewrite(noted);
             self.retain(noted);
             self.step_checkpoint(noted);
             if self.checkpoints.target().is_some() {

@@ -26,6 +26,8 @@ pub(super) struct Replayed {
     is_replicated: bool,
     /// Whether entries of the log may have been lost since its last batch.
     is_behind_damage: bool,
+    /// For a disputed log, how far its segments hold it without a hole, until a batch continues them.
+    pub in_segments: Option<Offset>,
 }
 
 impl Replayed {

@@ -13,10 +13,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Stop, Storage, UnderWay};
+use super::log::Log;
+use super::{Noted, ReadFault, Stop, Storage, UnderWay};
 use crate::ids::Offset;
 use crate::log::Slot;
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
+use crate::log::history::History;
 use crate::log::reader::index_bytes_max;
 use crate::log::repair::{Step, Walk};
 use crate::log::segment::SegmentMeta;
@@ -130,6 +132,16 @@ impl Storage {
         }
     }
 
+    /// Has the segment checked in which a read has met a batch of another history at `offset`. Returns the read's fault.
+    pub(crate) fn on_foreign_batch(&mut self, slot: Slot, offset: Offset) -> ReadFault {
+        let holder = |log: &Log| Some(log.name(log.segments.iter().find(|segment| segment.end > offset)?));
+        let Some(file) = self.live(slot).and_then(holder) else { return ReadFault::Gone };
+        marks::reach(Branch::ForeignBatchRead);
+        self.reader.forget(file);
+        self.check_segment(slot, file.base);
+        ReadFault::Foreign { file, offset }
+    }
+
     /// Notes that a segment's file is missing or too short.
     pub(super) fn on_file_lacking(&mut self, slot: Slot, segment: &SegmentMeta) {
         marks::reach(Branch::SegmentFileLacking);
@@ -194,7 +206,7 @@ impl Storage {
         self.scrubber.routine = (checks, (bytes.saturating_mul(2000) / slice_ms).max(RATE_MIN));
     }
 
-    pub(super) fn step_scrub(&mut self) {
+    pub(super) fn step_scrub(&mut self, noted: &dyn Noted) {
         let scrubber = &mut self.scrubber;
         if scrubber.is_waiting || !self.repairs || self.stop != Stop::No {
             return;
@@ -221,7 +233,7 @@ impl Storage {
             let Some((slot, check)) = next else { return };
             self.begin_check(slot, check, is_urgent);
         }
-        self.go_on_checking();
+        self.go_on_checking(noted);
     }
 
     fn begin_check(&mut self, slot: Slot, check: Check, is_urgent: bool) {
@@ -266,19 +278,20 @@ impl Storage {
         })
     }
 
-    fn go_on_checking(&mut self) {
+    fn go_on_checking(&mut self, noted: &dyn Noted) {
         let Some(mut job) = self.scrubber.job.take() else { return };
         let Some(partition) = self.partition(job.slot) else { return };
         if !job.is_urgent && !self.has_slack() {
             (self.scrubber.job, self.scrubber.rests_until) = (Some(job), self.now + REST);
             return;
         }
+        let history = History(noted.epochs(job.slot));
         loop {
             let What::Segment(walk) = &mut job.what else {
                 break self.ask(UnderWay::Scrub, |op| DiskOp::ListFolder { op, partition });
             };
             let (segment, file) = (walk.segment, FileName::Segment(walk.name));
-            match walk.step() {
+            match walk.step(&history) {
                 Step::Batch(..) => {}
                 Step::End => {
                     let name = walk.name;

@@ -247,7 +247,7 @@ impl Replicas {
     ) -> Option<(StreamRead, Result<Vec<Bytes>, ReadFault>)> {
         let pending = self.reads.pending.remove(&ticket).expect("the log answers each ticket once");
         let Pending { slot, then } = pending;
-        match (result, then) {
+        match (result.and_then(|batches| self.of_own_history(slot, batches)), then) {
             (result, Then::Stream(read)) => return Some((read, result)),
             (result, Then::Repair(why)) => self.repair_reads.push_back((slot, why, result)),
             (Ok(records), Then::Read(to, op)) => self.finish_read(to, slot, op, records),
@@ -278,6 +278,23 @@ impl Replicas {
             }
         }
         None
+    }
+
+    /// Returns the batches from the disk up to the first one of another history, or a fault if none is left (rule R62).
+    fn of_own_history(&mut self, slot: Slot, mut batches: Vec<Bytes>) -> Result<Vec<Bytes>, ReadFault> {
+        let Some(history) = self.partitions.get(slot).and_then(Partition::history) else {
+            return Ok(batches);
+        };
+        let is_foreign = |batch: &Bytes| batch::is_foreign(batch, |offset| history.epoch_of(offset));
+        match batches.iter().position(is_foreign) {
+            None => {}
+            Some(0) => {
+                let base = batch::parse_header(&batches[0]).ok().and_then(|header| header.base());
+                return Err(self.storage.on_foreign_batch(slot, base.expect("a read checks its batches")));
+            }
+            Some(own) => batches.truncate(own),
+        }
+        Ok(batches)
     }
 
     /// Finds the first record before `below` whose timestamp is `timestamp_ms` or later.

@@ -4,11 +4,12 @@ use std::collections::VecDeque;
 use std::ops::{Index, IndexMut, Range};
 use std::time::Duration;
 
-use crate::ids::{NodeId, Offset, PartitionId};
+use crate::ids::{LeaderEpoch, NodeId, Offset, PartitionId};
 use crate::log::Slot;
 use crate::log::checkpoint::LogState;
 use crate::log::journal::Marker;
 use crate::log::storage::Noted;
+use crate::partition::epochs::EpochCache;
 use crate::partition::{Partition, producers};
 use crate::stats::{PARTITIONS_MAX, PartitionStats};
 
@@ -164,6 +165,10 @@ impl Noted for Partitions {
 
     fn retained(&self, slot: Slot) -> Option<Range<Offset>> {
         self.get(slot)?.tiered.as_ref().map(|tiered| tiered.start..tiered.kept_from())
+    }
+
+    fn epochs(&self, slot: Slot) -> Vec<(LeaderEpoch, Offset)> {
+        self.get(slot).and_then(Partition::history).map(EpochCache::to_list).unwrap_or_default()
     }
 
     fn derived_end(&self, slot: Slot) -> Option<Offset> {

@@ -26,6 +26,7 @@ pub(super) enum Kind {
     Compared,
     Uncompared,
     Repaired,
+    Reread,
     Resigned,
 }
 
@@ -40,6 +41,7 @@ impl Kind {
             Self::Compared => "leads passed on to a replica with a better log",
             Self::Uncompared => "leaders whose logs too few replicas have confirmed",
             Self::Repaired => "repaired replicas",
+            Self::Reread => "rebuilt logs that are checked against another replica's leader epochs",
             Self::Resigned => "leads passed on because the disk stands still",
         }
     }

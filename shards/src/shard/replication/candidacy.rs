@@ -378,6 +378,9 @@ impl Replication {
     }
 
     fn win(&mut self, replicas: &mut Replicas, slot: Slot, voters: &[Voter]) {
+        if self.awaits_epochs(replicas, slot) {
+            return;
+        }
         // This log may have lost a deletion that was acknowledged.
         let deleted =
             voters.iter().filter_map(|voter| Some(voter.standing?.log_start)).fold(Offset::ZERO, Offset::max);

@@ -219,7 +219,11 @@ impl Replication {
             (Repair::Want(want), Some(&mut Sub { slot, .. })) => {
                 self.supply(replicas, slot, (conn, handle), want, true)
             }
-            (Repair::Want(_), None) => {}
+            (Repair::WantEpochs, Some(&mut Sub { slot, .. })) => {
+                self.tell_epochs(replicas, slot, (conn, handle))
+            }
+            (Repair::Epochs(epochs), _) => self.on_voter_epochs(replicas, (conn, handle), &epochs),
+            (Repair::Want(_) | Repair::WantEpochs, None) => {}
             (Repair::Supply(supply), _) => match self.copier_of((conn, handle)) {
                 Some((slot, from)) => self.on_tail(replicas, slot, from, &supply),
                 None => self.on_supply(replicas, (conn, handle), supply),

@@ -9,6 +9,7 @@
 //! in flight. Beyond these limits, a slow follower costs no memory, because only its position in the log is kept. A new
 //! stream replaces an older stream between the same shards in the same direction.
 
+mod boundaries;
 mod bursts;
 mod candidacy;
 mod fill;

@@ -106,6 +106,7 @@ impl Replication {
             Assigned::LeadingAnew => {
                 replicas.change_trust(slot, Transition::Won);
                 self.unfollow(slot);
+                replicas.storage.confirm_epochs(slot);
                 replicas.refuse_waiters(slot);
                 self.dismiss(slot, Refusal::FencedEpoch);
                 self.join_as_leader(replicas, slot);

@@ -7,6 +7,7 @@ mod comparing;
 mod elections;
 mod handoffs;
 mod harm;
+mod histories;
 mod in_sync;
 mod lookups;
 mod losses;

@@ -9,6 +9,8 @@ use super::{Event, Planes};
 use crate::checkers::Verdict;
 use crate::cluster::node_id;
 use crate::cluster::plane::Cx;
+use crate::config::Damage;
+use crate::rng::Rng;
 
 #[derive(Debug, Default)]
 pub(super) struct Handoffs {
@@ -48,6 +50,11 @@ impl Planes {
         let (partition, to) = back.map_or((any, next), |(_, partition, to)| (partition, to));
         self.handoffs.last = control.image().local_shard(partition).map(|from| (node, partition, from));
         self.handoffs.asked.insert(node, partition);
+        if cx.config.damage == Some(Damage::OneNode(node))
+            && Rng::new(cx.config.seed, "older homes", self.handoffs.done).chance(100)
+        {
+            self.members[node].host.keep_older_homes();
+        }
         cx.judge.tell(|| format!("node {} is to move {partition} to shard {to}", node_id(node)));
         self.input(node, Input::Move { id: LocalId(0), partition, to }, cx)
     }

@@ -1,7 +1,7 @@
 //! Encodes and parses the record of a checkpoint that says what a log lacks. This module is pure.
 //!
 //! The record begins like that of a log, but has 2^32 added to its partition index. These varints follow:
-//! - flags: 1 for a suspect tail, 2 for an unknown start, 4 and 16 if the next two fields are there;
+//! - flags: 1 for a suspect tail, 2 for an unknown start, 8 for unconfirmed epochs, 4 and 16 if the next two fields are there;
 //! - the end of the derived state;
 //! - the offset below which tombstones may be missing, from version 7 on;
 //! - the list of holes: start (delta from the previous end), length.
@@ -22,7 +22,7 @@ pub(super) fn put(out: &mut BytesMut, partition: PartitionId, damage: &Damage) {
         damage.is_tail_suspect,
         damage.is_start_unknown,
         damage.derived_end.is_some(),
-        false,
+        damage.has_unconfirmed_epochs,
         removed.is_some(),
     ];
     put_varint(out, (0..).zip(flags).map(|(bit, is_set)| u64::from(is_set) << bit).sum());
@@ -53,15 +53,10 @@ pub(super) fn parse(record: &[u8]) -> Result<Option<(PartitionId, Damage)>, &'st
         end = r.offset(start)?;
         Ok(start..end)
     })?;
-    if flags >= 32 || flags & 8 != 0 || (flags & 16 != 0) != (removed > Offset::ZERO) || !r.left.is_empty() {
+    if flags >= 32 || (flags & 16 != 0) != (removed > Offset::ZERO) || !r.left.is_empty() {
         return Err("the record of a damaged log has unknown fields");
     }
-    let damage = Damage {
-        holes,
-        derived_end,
-        is_tail_suspect: flags & 1 != 0,
-        is_start_unknown: flags & 2 != 0,
-        removed,
-    };
+    let [is_tail_suspect, is_start_unknown, has_unconfirmed_epochs] = [1, 2, 8].map(|bit| flags & bit != 0);
+    let damage = Damage { holes, derived_end, is_tail_suspect, is_start_unknown, removed, has_unconfirmed_epochs };
     Ok(Some((PartitionId { topic: TopicId::from_bytes(*topic), index: PartitionIndex(index) }, damage)))
 }

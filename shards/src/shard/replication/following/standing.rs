@@ -60,6 +60,8 @@ impl Replication {
                 self.supply(replicas, slot, (conn, handle), want, agrees);
             }
             (Repair::Terms(terms), Some(slot)) => self.on_terms(replicas, slot, (conn, handle), terms),
+            (Repair::WantEpochs, Some(slot)) => self.tell_epochs(replicas, slot, (conn, handle)),
+            (Repair::Epochs(epochs), Some(slot)) => self.on_epochs(replicas, slot, &epochs),
             (Repair::StartAnew, _) | (_, None) => {}
         }
         Ok(())

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::super::fill::fill;
 use super::super::{Replication, Timer};
+use crate::batch;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, Branch};
@@ -114,6 +115,13 @@ impl Replication {
             asking.resumes = asking.resumes.min(supply.resumes.max(supply.from.plus(1)));
             asking.hears_all &= supply.resumes > supply.from;
             return self.ask_next(replicas);
+        }
+        let mut rest = &supply.batches[..];
+        while let Ok(header) = batch::parse_header(rest)
+            && header.base().is_some_and(|base| base < asking.range.end)
+        {
+            replicas.partitions[job.slot].learn_epoch(&header);
+            rest = rest.get(header.len as usize..).unwrap_or_default();
         }
         job.asking = None;
         marks::reach(Branch::RepairSupplied);

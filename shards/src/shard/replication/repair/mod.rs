@@ -202,6 +202,7 @@ impl Replication {
         let Some(partition) = replicas.partitions.get(slot).filter(|_| may_run) else { return };
         let is_best = self.candidacies.all.get(&slot).is_some_and(|candidate| candidate.is_best);
         let source = match self.subscription(slot) {
+            _ if replicas.storage.has_unconfirmed_epochs(slot) => Source::None,
             Some(_) => Source::Leader,
             None if partition.is_leader() || is_best => Source::Followers,
             None => Source::None,

@@ -1,0 +1,306 @@
+//! Checks the database's [`Homes`] against the files of all shards, before any shard recovers. This module is pure.
+//!
+//! The shards share the partitions' folders, and recovery removes from a folder what its own checkpoint and journal do
+//! not name. So exactly one shard may take each log, and it must not trust a checkpoint from before a handoff. Any of the
+//! checkpoints, the journals and the database may be an older copy.
+//!
+//! A checkpoint or journal that has a log *claims* it. Journals are read in full only if the checkpoints, the folders and the
+//! database disagree. The shard whose claim reaches furthest then gets the log, and rebuilds it from the folder.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::recovery::is_tomb;
+use crate::handoff::{Arrival, Disputed, Homes};
+use crate::ids::{LeaderEpoch, Offset, PartitionId, ShardId};
+use crate::log::checkpoint::{Checkpoint, LogState};
+use crate::log::disk::{ASIDE, DiskError, DiskEvent, DiskOp, FileName, FileNo};
+use crate::log::journal::{Journal, JournalConfig, JournalEvent, JournalStart, OnDamage};
+use crate::log::{Lsn, Note};
+use crate::marks::{self, Branch};
+use crate::time::Instant;
+
+/// How much of its journals a node with single replicas reads in any case. Only a journal tells of a handoff if the
+/// database and both checkpoints are older than it, and no other node can supply what is overlooked.
+const PROBE_BYTES: u64 = 64 * 1024 * 1024;
+
+/// A node's data directory while no shard runs. What cannot be read counts as missing; recovery reports it.
+pub trait NodeFiles {
+    fn checkpoint(&mut self, shard: ShardId) -> Option<Bytes>;
+    /// Returns the shard's journal files in order, with their sizes.
+    fn journal_files(&mut self, shard: ShardId) -> Vec<(FileNo, u64)>;
+    fn read_journal(
+        &mut self,
+        shard: ShardId,
+        file: FileNo,
+        position: u64,
+        len: u32,
+    ) -> Result<Bytes, DiskError>;
+    fn folders(&mut self) -> BTreeSet<PartitionId>;
+    fn has_segments(&mut self, partition: PartitionId) -> bool;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Kind {
+    Held,
+    Dropped,
+    #[default]
+    Departed,
+}
+
+/// What one shard's files say of one partition.
+#[derive(Clone, Copy, Debug, Default)]
+struct Claim {
+    kind: Kind,
+    /// The last journal entry that this reflects.
+    lsn: Lsn,
+    epoch: Option<LeaderEpoch>,
+    start: Offset,
+    end: Offset,
+    /// Whether the journal skips offsets, as it does where a log arrives from another shard.
+    has_gap: bool,
+}
+
+impl Claim {
+    fn of(state: &LogState) -> Self {
+        let kind = match is_tomb(state) {
+            _ if state.is_departure() => Kind::Departed,
+            true => Kind::Dropped,
+            false => Kind::Held,
+        };
+        let epoch = state.epochs.iter().rfind(|(_, start)| *start < state.end).map(|&(epoch, _)| epoch);
+        Self { kind, lsn: state.moved, epoch, start: state.start, end: state.end, has_gap: false }
+    }
+
+    fn on_entry(&mut self, lsn: Lsn, entry: &JournalEvent) {
+        match *entry {
+            _ if lsn <= self.lsn => return,
+            JournalEvent::Replayed { header, base, .. } => {
+                self.has_gap |= base > self.end;
+                (self.epoch, self.end) =
+                    (LeaderEpoch::from_wire(header.leader_epoch), base.plus(header.offsets()));
+            }
+            JournalEvent::ReplayedNote { note: Note::Truncated { end }, .. } => {
+                (self.start, self.end) = (self.start.min(end), end);
+            }
+            JournalEvent::ReplayedNote { note: Note::Started { start }, .. } => {
+                (self.start, self.end) = (start, self.end.max(start));
+            }
+            _ => return *self = Self { kind: Kind::Dropped, lsn: self.lsn, ..Self::default() },
+        }
+        self.kind = Kind::Held;
+    }
+}
+
+struct Claims<'a, F> {
+    files: &'a mut F,
+    homes: Homes,
+    /// Where each shard's replay begins.
+    starts: Vec<JournalStart>,
+    all: BTreeMap<(PartitionId, ShardId), Claim>,
+    /// The logs that have left their home since the database last heard of them.
+    left: BTreeSet<PartitionId>,
+}
+
+/// Returns the homes with which the node's `shards` must recover. `replicas` gives the number of a partition's replicas,
+/// or 0 if the node has none of them.
+pub fn check_homes(
+    homes: Homes,
+    shards: u16,
+    files: &mut impl NodeFiles,
+    replicas: impl Fn(PartitionId) -> usize,
+) -> Homes {
+    if shards == 1 && homes.arrivals.is_empty() && homes.placed.values().all(|shard| shard.0 == 0) {
+        return homes;
+    }
+    let mut claims = Claims { files, homes, starts: Vec::new(), all: BTreeMap::new(), left: BTreeSet::new() };
+    (0..shards).for_each(|shard| claims.read_checkpoint(ShardId(shard)));
+    let has_single = claims.homes.placed.keys().any(|&partition| replicas(partition) == 1);
+    let doubted = claims.doubted(if has_single { PROBE_BYTES / u64::from(shards) } else { 0 });
+    if !doubted.is_empty() {
+        for shard in (0..shards).map(ShardId) {
+            claims.read_journal(shard, &doubted);
+        }
+    }
+    doubted.into_iter().for_each(|partition| claims.decide(partition, replicas(partition)));
+    let Homes { placed, arrivals, disputed } = claims.homes;
+    Homes { disputed, ..Homes::new(placed, arrivals) }
+}
+
+impl<F: NodeFiles> Claims<'_, F> {
+    fn read_checkpoint(&mut self, shard: ShardId) {
+        let parsed = self.files.checkpoint(shard).and_then(|bytes| Checkpoint::parse(&bytes).ok());
+        let Some(Checkpoint { journal, incarnation, resume, logs, .. }) =
+            parsed.filter(|of| of.shard == shard)
+        else {
+            return self.starts.push(JournalStart::Begin);
+        };
+        self.starts.push(JournalStart::At { resume, journal, incarnation });
+        for state in &logs {
+            let partition = state.partition;
+            let arrival =
+                self.homes.arrivals.get(&partition).filter(|arrival| arrival.since.journal == journal);
+            let is_later = arrival.is_none_or(|arrival| state.moved > arrival.since.lsn);
+            if state.is_departure() && is_later && self.homes.of(partition) == Some(shard) {
+                self.left.insert(partition);
+            }
+            self.all.insert((partition, shard), Claim::of(state));
+        }
+    }
+
+    fn on(&self, partition: PartitionId) -> impl Iterator<Item = (ShardId, Claim)> {
+        let range = (partition, ShardId(0))..=(partition, ShardId(u16::MAX));
+        self.all.range(range).map(|(&(_, shard), &claim)| (shard, claim))
+    }
+
+    /// Returns the note of the partition's last handoff, unless that is known to be outdated.
+    fn arrival(&self, partition: PartitionId) -> Option<&Arrival> {
+        self.homes.arrivals.get(&partition).filter(|_| !self.left.contains(&partition))
+    }
+
+    /// Whether the shard's files may hold the log. Those of the former owner do until a handoff is complete.
+    fn expects(&self, partition: PartitionId, shard: ShardId) -> bool {
+        [self.homes.of(partition), self.arrival(partition).and_then(|arrival| arrival.from)]
+            .contains(&Some(shard))
+    }
+
+    fn has_rival(&self, partition: PartitionId) -> bool {
+        self.on(partition).any(|(shard, claim)| claim.kind == Kind::Held && !self.expects(partition, shard))
+    }
+
+    /// Returns the partitions about which the files do not agree, judging by `probe_bytes` of each journal.
+    fn doubted(&mut self, probe_bytes: u64) -> BTreeSet<PartitionId> {
+        let claimed = self.all.keys().map(|&(partition, _)| partition);
+        // The claim of a deleted partition is no news.
+        let matters =
+            |&partition: &PartitionId| self.homes.of(partition).is_some() || self.on(partition).count() > 1;
+        let mut doubted: BTreeSet<_> = claimed.filter(matters).filter(|&of| self.has_rival(of)).collect();
+        let mut unclaimed = vec![BTreeSet::new(); self.starts.len()];
+        for partition in self.files.folders().into_iter().filter(|folder| folder.index.0 & ASIDE == 0) {
+            match self.homes.of(partition).filter(|home| usize::from(home.0) < self.starts.len()) {
+                Some(home) if !self.left.contains(&partition) => {
+                    let has_state = self.homes.arrivals.get(&partition).is_some_and(|of| of.state.is_some());
+                    if !has_state && !self.all.contains_key(&(partition, home)) {
+                        unclaimed[usize::from(home.0)].insert(partition);
+                    }
+                }
+                _ => drop(doubted.insert(partition)),
+            }
+        }
+        for (shard, mut unclaimed) in (0..).map(ShardId).zip(unclaimed) {
+            // A log that is younger than the checkpoint shows up in the journal, and most do so early.
+            let mut replay = Replay::new(shard, self.starts[usize::from(shard.0)]);
+            while let Some((partition, lsn, _)) =
+                replay.next(self.files, if unclaimed.is_empty() { probe_bytes } else { u64::MAX })
+            {
+                unclaimed.remove(&partition);
+                let is_news = self.all.get(&(partition, shard)).is_none_or(|claim| lsn > claim.lsn);
+                if is_news && self.homes.of(partition).is_some() && !self.expects(partition, shard) {
+                    doubted.insert(partition);
+                }
+            }
+            doubted.extend(unclaimed.into_iter().filter(|&partition| self.files.has_segments(partition)));
+        }
+        doubted
+    }
+
+    /// Adds the shard's journal to the claims on the `doubted` logs.
+    fn read_journal(&mut self, shard: ShardId, doubted: &BTreeSet<PartitionId>) {
+        let mut replay = Replay::new(shard, self.starts[usize::from(shard.0)]);
+        while let Some((partition, lsn, entry)) = replay.next(self.files, u64::MAX) {
+            if doubted.contains(&partition) {
+                self.all.entry((partition, shard)).or_default().on_entry(lsn, &entry);
+            }
+        }
+    }
+
+    fn decide(&mut self, partition: PartitionId, replicas: usize) {
+        let home = self.homes.of(partition).filter(|home| usize::from(home.0) < self.starts.len());
+        let (has_note, has_left) =
+            (self.homes.arrivals.contains_key(&partition), self.left.contains(&partition));
+        let held = || self.on(partition).filter(|(_, claim)| claim.kind == Kind::Held);
+        let has_any = |kind| self.on(partition).any(|(_, claim)| claim.kind == kind);
+        let start = held().map(|(_, claim)| claim.start).max().unwrap_or_default();
+        let best = held().max_by_key(|&(shard, claim)| (claim.epoch, claim.end, Some(shard) == home));
+        let (shard, end) = match best {
+            Some((shard, claim)) if self.has_rival(partition) => {
+                // The placement alone is outdated, as it is after the number of shards has changed.
+                if held().count() == 1 && !has_note && !claim.has_gap && !has_any(Kind::Departed) {
+                    self.homes.placed.insert(partition, shard);
+                    return;
+                }
+                (shard, claim.end)
+            }
+            Some((shard, claim)) if has_left && claim.has_gap => (shard, claim.end),
+            None if !has_any(Kind::Dropped) && (home.is_some() || replicas > 0) => {
+                let has_own_rebuild =
+                    home.is_some_and(|home| self.starts[usize::from(home.0)] == JournalStart::Begin);
+                let has_state = self.arrival(partition).is_some_and(|arrival| arrival.state.is_some());
+                if has_own_rebuild || has_state || !self.files.has_segments(partition) {
+                    return;
+                }
+                (home.unwrap_or(ShardId(0)), Offset::ZERO)
+            }
+            _ => return,
+        };
+        marks::reach(Branch::LogDisputed);
+        tracing::error!(
+            %partition, %shard,
+            "the node's files disagree on which shard has this log, so some are older copies; rebuilding it from its segments"
+        );
+        self.homes.placed.insert(partition, shard);
+        self.homes.disputed.insert(partition, Disputed { start, end, is_replicated: replicas > 1 });
+    }
+}
+
+/// Reads a journal as its shard's recovery will, and changes nothing.
+struct Replay {
+    config: JournalConfig,
+    journal: Journal,
+    bytes: u64,
+}
+
+impl Replay {
+    fn new(shard: ShardId, start: JournalStart) -> Self {
+        let config = JournalConfig { on_damage: OnDamage::Repair, ..JournalConfig::new(shard, 0) };
+        Self { config, journal: Journal::new(config, start), bytes: 0 }
+    }
+
+    /// Returns the next batch or note, or `None` at the end or once `bytes_max` are read in all.
+    fn next(
+        &mut self,
+        files: &mut impl NodeFiles,
+        bytes_max: u64,
+    ) -> Option<(PartitionId, Lsn, JournalEvent)> {
+        loop {
+            match self.journal.poll_event() {
+                Some(
+                    entry @ (JournalEvent::Replayed { partition, lsn, .. }
+                    | JournalEvent::ReplayedNote { partition, lsn, .. }),
+                ) => return Some((partition, lsn, entry)),
+                Some(JournalEvent::CheckpointOutdated) => {
+                    self.journal = Journal::new(self.config, JournalStart::Begin)
+                }
+                Some(JournalEvent::Recovered(_) | JournalEvent::Fatal(_)) => return None,
+                Some(_) => {}
+                None if self.bytes >= bytes_max => return None,
+                None => self.carry_out(files),
+            }
+        }
+    }
+
+    fn carry_out(&mut self, files: &mut impl NodeFiles) {
+        let shard = self.config.shard;
+        let event = match self.journal.poll_op(Instant::ZERO).expect("recovery asks until it ends") {
+            DiskOp::List { op } => DiskEvent::Listed { op, result: Ok(files.journal_files(shard)) },
+            DiskOp::Read { op, file: FileName::Journal(file), position, len } => {
+                self.bytes += u64::from(len);
+                DiskEvent::Read { op, result: files.read_journal(shard, file, position, len) }
+            }
+            DiskOp::Sync { op, .. } => DiskEvent::Synced { op, result: Ok(()) },
+            other => unreachable!("the journal's recovery writes nothing: {other:?}"),
+        };
+        self.journal.handle(Instant::ZERO, event);
+    }
+}

@@ -1,0 +1,94 @@
+//! A replica whose leader epochs were read from its segments compares their boundaries with another replica's (rule
+//! R63): a follower with its leader's, and a candidate with those of a replica that has answered.
+//!
+//! Only the side that was rebuilt gives way. It takes the other's epochs and reads its log again, so that each batch that
+//! contradicts them becomes a hole. Differences alone prove nothing, because compaction hides where an epoch began.
+
+use std::time::Duration;
+
+use super::bursts::Kind;
+use super::{Replication, Timer};
+use crate::ids::ConnId;
+use crate::log::Slot;
+use crate::log::storage::RepairEvent;
+use crate::marks::{self, Branch};
+use crate::shard::replicas::Replicas;
+use crate::stream::{Epochs, Handle, Repair};
+
+/// The time after which a candidate asks again, since the stream may have ended.
+const ASK_AGAIN: Duration = Duration::from_millis(500);
+
+impl Replication {
+    fn tells_epochs(&self, conn: ConnId) -> bool {
+        self.peer_can(conn, |peer| peer.vetoes)
+    }
+
+    /// Asks for another replica's epochs if this one's are unconfirmed. Returns whether it waits for them.
+    pub(super) fn awaits_epochs(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
+        if !replicas.storage.has_unconfirmed_epochs(slot) {
+            return false;
+        }
+        let answers = self.candidacies.all.get(&slot).into_iter().flat_map(|candidate| &candidate.answers);
+        let best = answers
+            .filter(|answer| self.tells_epochs(answer.conn))
+            .filter_map(|answer| Some((answer, answer.standing?)))
+            .max_by_key(|(_, log)| (!log.is_blind, log.joined, log.log_end));
+        let of_candidate = best.map(|(answer, _)| (answer.conn, answer.asked.handle));
+        let source = of_candidate.or(self.subscription(slot).filter(|&(conn, _)| self.tells_epochs(conn)));
+        let Some((conn, handle)) = source else {
+            replicas.storage.confirm_epochs(slot);
+            return false;
+        };
+        self.say(conn).into_iter().for_each(|encoder| encoder.repair(handle, Repair::WantEpochs));
+        if of_candidate.is_some() {
+            self.timers.set(Timer::Candidate(slot), self.now + ASK_AGAIN);
+        }
+        true
+    }
+
+    pub(super) fn tell_epochs(&mut self, replicas: &Replicas, slot: Slot, (conn, handle): (ConnId, Handle)) {
+        let epochs = match replicas.storage.has_unconfirmed_epochs(slot) {
+            true => Epochs::default(),
+            false => replicas.partitions[slot].epochs_to_tell(),
+        };
+        self.say(conn).into_iter().for_each(|encoder| encoder.repair(handle, Repair::Epochs(epochs.clone())));
+    }
+
+    /// Handles the epochs of a replica that has answered a candidate.
+    pub(super) fn on_voter_epochs(
+        &mut self,
+        replicas: &mut Replicas,
+        from: (ConnId, Handle),
+        epochs: &Epochs,
+    ) {
+        let mut candidates = self.candidacies.all.iter();
+        let asker = candidates.find(|(_, of)| of.answers.iter().any(|to| (to.conn, to.asked.handle) == from));
+        if let Some((&slot, _)) = asker {
+            self.on_epochs(replicas, slot, epochs);
+            self.decide(replicas, slot);
+        }
+    }
+
+    pub(super) fn on_epochs(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &Epochs) {
+        if !replicas.storage.has_unconfirmed_epochs(slot) {
+            return;
+        }
+        let partition = &mut replicas.partitions[slot];
+        assert!(!partition.is_leader(), "a leader's epochs are confirmed");
+        marks::reach(Branch::EpochsCompared);
+        if let Some(offset) = partition.adopt_epochs(epochs) {
+            marks::reach(Branch::EpochsAdopted);
+            let (id, start) = (partition.id, partition.log_start());
+            self.log_event(Kind::Reread, format_args!(
+                "{}: the leader epochs in the segments differ from another replica's, from offset {offset} on; checking \
+                 the log against those", replicas.named(id)
+            ));
+            // Producers and transactions came from the same batches.
+            self.on_repair_event(replicas, slot, RepairEvent::Underived(start));
+            replicas.storage.on_replica_changed(slot);
+            self.on_repair_event(replicas, slot, RepairEvent::Changed);
+        }
+        replicas.storage.confirm_epochs(slot);
+        self.wake_repair(replicas, slot);
+    }
+}

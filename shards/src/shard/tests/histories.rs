@@ -1,0 +1,130 @@
+//! Tests of segments that are replaced by copies from before a truncation.
+
+use super::cluster::*;
+use super::harm::find;
+use super::world::*;
+use super::*;
+
+/// Has A append `text` 20 times alone, and then truncate those for the records that `replace` writes. Returns the copies
+/// that A's segments had in between.
+fn truncate_on_a(world: &mut World, text: &str, replace: impl FnOnce(&mut World)) -> Files {
+    world.cut_off(A);
+    for _ in 0..20 {
+        world.produce(Acks::Leader, keyed(text)).unwrap();
+    }
+    world.verify(&[A]);
+    world.crash(&[A]);
+    let mut copies = world.files(A).clone();
+    copies.retain(|file, bytes| matches!(file, FileName::Segment(_)) && find(bytes, text).is_some());
+    world.cut_off.clear();
+    replace(world);
+    world.start_up(&[A]);
+    world.pass(SECOND);
+    copies
+}
+
+/// Returns a cluster whose records only the segments hold, and older copies of three of A's segments.
+fn with_older_copies() -> (World, Files) {
+    let mut world = World::new(Kept::Segments, 15);
+    let copies = truncate_on_a(&mut world, "<old>", |world| world.write_numbered(15..45));
+    for _ in 0..3 {
+        world.write("<new>");
+        world.verify(&ALL);
+    }
+    assert_eq!(copies.len(), 3);
+    (world, copies)
+}
+
+#[test]
+fn a_segment_from_before_a_truncation_is_served_to_no_consumer() {
+    for copy in 0..3 {
+        let (mut world, copies) = with_older_copies();
+        world.lead(A);
+        world.files(A).extend(copies.into_iter().nth(copy));
+        assert_eq!(world.consume(), Err(PartitionError::StorageFailed), "{copy}");
+        world.assert_whole();
+    }
+}
+
+#[test]
+fn a_segment_from_before_a_truncation_is_sent_to_no_follower() {
+    let (mut world, copies) = with_older_copies();
+    world.lead(A);
+    world.crash(&[C]);
+    world.files(C).clear();
+    world.files(A).extend(copies);
+    world.start_up(&[C]);
+    world.pass(5 * SECOND);
+    world.assert_whole();
+}
+
+#[test]
+fn the_scrubber_finds_a_segment_from_before_a_truncation() {
+    let (mut world, copies) = with_older_copies();
+    world.files(A).extend(copies);
+    world.verify(&[A]);
+    assert_eq!(world.repair_stats(A).repairs, 3);
+    world.assert_whole();
+}
+
+#[test]
+fn a_log_that_is_rebuilt_from_such_a_segment_takes_the_epochs_of_another_replica() {
+    // A follows, is elected, or restarts from a checkpoint of its own before it has heard of any other replica.
+    for (down, restarts) in [(&[A][..], false), (&[C, B, A], false), (&[A], true)] {
+        for copy in 0..2 {
+            println!("copy {copy}, {down:?} down, restarts: {restarts}");
+            let (mut world, copies) = with_older_copies();
+            world.crash(down);
+            world.files(A).remove(&FileName::Checkpoint);
+            world.files(A).extend(copies.into_iter().take(copy + 1));
+            if restarts {
+                world.cut_off(A);
+                world.start_fenced(A);
+                world.verify(&[A]);
+                world.crash(&[A]);
+                world.cut_off.clear();
+            }
+            world.start_up(&ALL[..down.len()]);
+            world.assert_whole();
+        }
+    }
+}
+
+#[test]
+fn a_truncated_record_supersedes_none_in_a_compaction() {
+    let mut world = World::new(Kept::Compacted, 0);
+    world.uncompacted = ALL.into();
+    world.publish();
+    world.write("k=1");
+    let copies = truncate_on_a(&mut world, "k=2", |world| (0..30).for_each(|_| world.write("z=0")));
+    world.verify(&ALL);
+    world.files(A).extend(copies);
+    world.uncompacted.clear();
+    world.publish();
+    world.churn();
+    world.assert_table(&["k=1"]);
+}
+
+#[test]
+fn epochs_whose_starts_compaction_has_hidden_cause_no_repair() {
+    let mut world = World::new(Kept::Compacted, 0);
+    for (leader, text) in [(B, "b=1"), (C, "c=1"), (A, "a=1")] {
+        world.lead(leader);
+        (0..6).for_each(|_| world.write("z=0"));
+        world.write(text);
+    }
+    world.churn();
+    (0..3).for_each(|_| world.verify(&ALL));
+    world.crash(&[B]);
+    world.files(B).remove(&FileName::Checkpoint);
+    world.start_up(&[B]);
+    world.pass(SECOND);
+    let repairs = world.repair_stats(B).repairs;
+    world.verify(&ALL);
+    assert_eq!(ALL.map(|node| world.repair_stats(node).repairs), [0, repairs, 0]);
+    assert!(
+        (0..21)
+            .all(|at| world.replica(B, 0).epoch_of(Offset(at)) == world.replica(A, 0).epoch_of(Offset(at)))
+    );
+    world.assert_table(&["a=1", "b=1", "c=1"]);
+}
