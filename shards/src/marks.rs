@@ -152,6 +152,10 @@ marks! {
     VetoOverruled,
     /// Committed records are written to a folder beside the log.
     SetAside,
+    /// A voter of the metadata log that has restarted refuses a candidate, because another voter has a better log.
+    CandidateBelowFloor,
+    /// A voter of the metadata log stops waiting for a missing voter.
+    VoterOverdue,
 }
 
 const _: () = assert!(Branch::ALL.len() <= u128::BITS as usize);

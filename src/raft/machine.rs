@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::types::{LogEntry, LogId, Payload, SnapshotMeta, StoredMembership, Tag};
 
 /// Deduplication state for one node's proposals. It identifies the last proposal that was applied.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(super) struct Session {
     pub incarnation: u64,
     pub sequence: u64,

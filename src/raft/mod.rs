@@ -12,6 +12,8 @@
 //! [`Store`] runs the same driver outside a Highwater node, to replicate a state machine of your own.
 
 mod admin;
+mod cold_start;
+mod diverged;
 mod heartbeat;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod host;
@@ -39,6 +41,7 @@ pub mod wire;
 mod tests;
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -56,6 +59,7 @@ use tokio::task::AbortHandle;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::admin::AdminError;
 pub use self::admin::{Progress, Status};
+use self::cold_start::{Asker, ElectionWait, Gate};
 use self::heartbeat::Heartbeats;
 use self::host::{Folder, Threads, Workers};
 #[cfg_attr(not(internals), doc(hidden))]
@@ -115,6 +119,9 @@ const SUCCESSION_TRIES: u32 = 10;
 /// Number of distinct election delays after a leader dies. To avoid split votes, the candidates wait 0, 1/4, 2/4 or 3/4
 /// of a heartbeat interval.
 const SUCCESSION_TURNS: u32 = 4;
+
+/// The words by which a stored [`RaftError::Diverged`] is recognized.
+pub(crate) const DIVERGED: &str = "the metadata has two histories";
 
 /// Configuration of the Raft group on this node. The durations must be the same on all nodes.
 #[derive(Clone, Debug)]
@@ -230,6 +237,19 @@ pub enum RaftError {
         /// A human-readable description of how the data directory was found to be outdated.
         evidence: String,
     },
+    /// The leader lacks entries that this node knows as committed.
+    #[error(
+        "{DIVERGED}: the leader, node {leader}, lacks changes that node {node} knows as committed, because a node \
+         started from an older copy of its data directory while this one was away. The leader's history goes on. Run \
+         `highwater cluster replace {node}` on a running node, then start this one again: it moves all its records \
+         to partitions/*.set-aside, and copies the partitions anew"
+    )]
+    Diverged {
+        /// This node's id.
+        node: NodeId,
+        /// The leader of the other history.
+        leader: NodeId,
+    },
 }
 
 /// The state recovered from a Raft folder.
@@ -249,9 +269,17 @@ pub struct Storage {
     log: OpenLog,
     machine: Machine,
     snapshot: Option<SnapshotFile>,
+    election_wait: Option<ElectionWait>,
 }
 
 impl Storage {
+    /// Allows for this storage being an older copy: the member then waits up to `wait` for missing voters before it
+    /// votes or follows a leader. `wall` is the time since 1970.
+    #[must_use]
+    pub fn with_election_wait(self, wait: Duration, wall: Duration) -> Self {
+        Self { election_wait: Some(ElectionWait { wait, wall }), ..self }
+    }
+
     /// Returns the id of the disk that the log was created for.
     pub fn disk(&self) -> DiskId {
         self.log.disk()
@@ -351,7 +379,7 @@ fn recover(folder: Arc<dyn Folder>, disk: DiskId, replica: &mut dyn Replica) -> 
             }
         }
     }
-    Ok(Storage { folder, log, machine, snapshot })
+    Ok(Storage { folder, log, machine, snapshot, election_wait: None })
 }
 
 /// A handle to the Raft group on this node. All clones belong to the same group; [`Raft::shutdown`] ends it.
@@ -413,7 +441,7 @@ impl Raft {
     ) -> Result<Self, RaftError> {
         runtime::seed(config.seed);
         let openraft = config.openraft().map_err(|error| RaftError::Config(error.to_string()))?;
-        let Storage { folder, log, machine, snapshot } = storage;
+        let Storage { folder, log, machine, snapshot, election_wait } = storage;
         let counters = Counters::default();
         let incarnation = OwnIncarnation::new(config.node, config.incarnation.0, config.seed);
         incarnation.check_all(&machine)?;
@@ -435,12 +463,14 @@ impl Raft {
         );
         let shared = Rc::new(shared);
         let stop = Rc::clone(&shared.stop);
+        let gate = Rc::new(Gate::closed(config.election_min));
         let peers = Peers {
             net: net.clone(),
             counters: counters.clone(),
             workers,
             acknowledged: Rc::default(),
             stop,
+            gate: Rc::clone(&gate),
         };
         let machine = state::StateMachine::new(Rc::clone(&shared));
         let id = raft_id(config.node);
@@ -448,7 +478,20 @@ impl Raft {
         let group = group.map_err(|error| RaftError::Fatal(error.to_string()))?;
         let heard = Rc::new(Cell::new(LeaderContact::now(None)));
         let silence = SILENCE_FACTOR * config.election_max;
+        let asker = Asker {
+            me: config.node,
+            gate: Rc::clone(&gate),
+            group: group.clone(),
+            log: reader.clone(),
+            net: net.clone(),
+            pause: config.heartbeat / 2,
+            patience: silence,
+        };
+        let asking = asker.begin(election_wait).await.map(tokio::task::spawn_local);
+        let flushing = election_wait
+            .map(|_| tokio::task::spawn_local(reader.clone().flush_commits(config.heartbeat / 2)));
         let server = Server {
+            gate,
             group: group.clone(),
             log: reader.clone(),
             shared: Rc::clone(&shared),
@@ -483,7 +526,7 @@ impl Raft {
                 }
             }),
         ];
-        let tasks = tasks.iter().map(|task| task.abort_handle()).collect();
+        let tasks = tasks.iter().chain(&asking).chain(&flushing).map(|task| task.abort_handle()).collect();
         let inner = Inner {
             node: config.node,
             heartbeat: config.heartbeat,
@@ -549,6 +592,22 @@ impl Raft {
     pub(crate) fn followed(&self) -> Option<crate::net::auth::PeerIdentity> {
         let (leader, at) = self.0.server.followed.get()?;
         (at.elapsed() < self.0.patience).then_some(leader)
+    }
+
+    /// Tells which nodes are neither fenced nor stopping, so that a member that starts need not wait for the others.
+    /// Call this only once the metadata shows this node's own registration.
+    pub fn set_active(&self, nodes: BTreeSet<NodeId>) {
+        self.0.server.gate.set_active(nodes);
+    }
+
+    /// Ends the members' wait for the voter `node`, because an operator says that its disk is lost.
+    pub(crate) fn declare_lost(&self, node: NodeId) {
+        self.0.server.gate.give_up(BTreeSet::from([node]));
+    }
+
+    /// Describes the voters that this node waits for since its start, if it does.
+    pub(crate) fn waits_for(&self) -> Option<String> {
+        self.0.server.gate.waits_for()
     }
 
     /// Proposes a change. Exactly one event reports its outcome.

@@ -16,6 +16,7 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
+use super::cold_start::Gate;
 use super::host::{Workers, blocking};
 use super::metrics::Counters;
 use super::older::Acknowledged;
@@ -53,6 +54,7 @@ pub(super) struct Peers<N> {
     pub workers: Rc<dyn Workers>,
     pub acknowledged: Rc<Acknowledged>,
     pub stop: Rc<Stop>,
+    pub gate: Rc<Gate>,
 }
 
 /// A client for calls to one node.
@@ -67,6 +69,7 @@ pub(super) struct Peer<N> {
     class: Class,
     acknowledged: Rc<Acknowledged>,
     stop: Rc<Stop>,
+    gate: Rc<Gate>,
 }
 
 impl<N: Network> Peers<N> {
@@ -77,7 +80,8 @@ impl<N: Network> Peers<N> {
         }
         let (net, counters, workers) = (self.net.clone(), self.counters.clone(), Rc::clone(&self.workers));
         let (acknowledged, stop) = (Rc::clone(&self.acknowledged), Rc::clone(&self.stop));
-        Peer { net, counters, workers, to: node_id(to), disk: member.disk, class, acknowledged, stop }
+        let gate = Rc::clone(&self.gate);
+        Peer { net, counters, workers, to: node_id(to), disk: member.disk, class, acknowledged, stop, gate }
     }
 }
 
@@ -113,6 +117,19 @@ impl<N: Network> Peer<N> {
             _ => RPCError::Network(NetworkError::new(&error)),
         })?;
         wire::decode_answer::<B>(kind, &bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+    }
+
+    /// A candidate counts its own vote, so it asks for others only if it could vote for its own log.
+    async fn ask_for_vote(
+        &self,
+        kind: u16,
+        rpc: &VoteRequest<TypeConfig>,
+        deadline: Duration,
+    ) -> Answer<VoteResponse<TypeConfig>> {
+        let admitted = self.stop.or(self.gate.admit_vote(None, rpc.last_log_id)).await;
+        let admitted = admitted.unwrap_or_else(|| Err(STOPPING.into()));
+        admitted.map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))?;
+        self.ask(Class::Urgent, kind, rpc, deadline).await
     }
 
     async fn append(
@@ -260,7 +277,7 @@ impl<N: Network> RaftNetworkV2<TypeConfig> for Peer<N> {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Answer<VoteResponse<TypeConfig>> {
-        self.ask(Class::Urgent, wire::VOTE, &rpc, option.hard_ttl()).await
+        self.ask_for_vote(wire::VOTE, &rpc, option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -268,7 +285,7 @@ impl<N: Network> RaftNetworkV2<TypeConfig> for Peer<N> {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Answer<VoteResponse<TypeConfig>> {
-        self.ask(Class::Urgent, wire::PRE_VOTE, &rpc, option.hard_ttl()).await
+        self.ask_for_vote(wire::PRE_VOTE, &rpc, option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -347,6 +364,7 @@ mod tests {
             workers: Rc::new(Threads),
             acknowledged: Rc::default(),
             stop: Rc::default(),
+            gate: Rc::new(Gate::closed(Duration::ZERO)),
         };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {

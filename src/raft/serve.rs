@@ -19,6 +19,8 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::Group;
+use super::cold_start::Gate;
+use super::diverged;
 use super::heartbeat::Heartbeats;
 use super::host::blocking;
 use super::log::LogReader;
@@ -27,7 +29,7 @@ use super::snapshot::{Receiving, SNAPSHOT_BYTES_MAX};
 use super::state::Shared;
 use super::stop::STOPPING;
 use super::types::{Payload, TypeConfig, Vote, node_id, raft_id};
-use super::wire::{self, Body, Chunk, ChunkAnswer, OlderCopy, Propose, ProposeAnswer};
+use super::wire::{self, AskPosition, Body, Chunk, ChunkAnswer, OlderCopy, Propose, ProposeAnswer};
 use crate::net::Incoming;
 use crate::net::auth::PeerIdentity;
 
@@ -48,6 +50,7 @@ pub(super) struct Server {
     pub log: LogReader,
     pub shared: Rc<Shared>,
     pub counters: Counters,
+    pub gate: Rc<Gate>,
     pub calls: Cell<usize>,
     /// Number of appends in a row that conflicted with this node's log.
     pub conflicts: Cell<u32>,
@@ -128,6 +131,8 @@ impl Server {
                 of(call.from, &rpc.vote, true)?;
                 check_append(&rpc)?;
                 self.on_leader(call, &rpc.vote);
+                self.gate.admit(Some(call.from)).await?;
+                self.check_history(call.from, &rpc).await?;
                 let answer = self.heartbeats.append(&self.group, &self.log, rpc).await;
                 let answer = answer.map_err(|error| error.to_string())?;
                 self.slow_conflicts_down(&answer).await;
@@ -136,6 +141,7 @@ impl Server {
             wire::VOTE | wire::PRE_VOTE => {
                 let rpc: VoteRequest<TypeConfig> = decode(call)?;
                 of(call.from, &rpc.vote, false)?;
+                self.gate.admit_vote(Some(call.from), rpc.last_log_id).await?;
                 let answer = match call.kind {
                     wire::VOTE => self.group.vote(rpc).await,
                     _ => self.group.pre_vote(rpc).await,
@@ -154,6 +160,7 @@ impl Server {
                 let chunk: Chunk = decode(call)?;
                 of(call.from, &chunk.vote, true)?;
                 self.on_leader(call, &chunk.vote);
+                self.gate.admit(Some(call.from)).await?;
                 let answer = self.on_chunk(call.from, chunk).await;
                 Ok(wire::encode_answer::<Chunk>(call.kind, &answer))
             }
@@ -162,6 +169,12 @@ impl Server {
                 of(call.from, &told.vote, true)?;
                 self.on_older_copy(told).await;
                 Ok(wire::encode_answer::<OlderCopy>(call.kind, &()))
+            }
+            wire::POSITION => {
+                let AskPosition = decode(call)?;
+                let applied = self.shared.machine.borrow().applied;
+                let position = self.gate.position(&self.group, &self.log, applied).await?;
+                Ok(wire::encode_answer::<AskPosition>(call.kind, &position))
             }
             wire::PROPOSE => {
                 let Propose(payload) = decode(call)?;
@@ -181,6 +194,28 @@ impl Server {
         if !self.log.vote().is_some_and(|mine| mine > *vote) {
             self.followed.set(call.peer().map(|peer| (*peer, Instant::now())));
         }
+    }
+
+    /// Stops this node if the leader lacks an entry that it knows as committed. A deposed leader may well lack one.
+    async fn check_history(
+        &self,
+        from: NodeId,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<(), String> {
+        let Some(committed) = self.log.committed().filter(|_| self.log.vote() <= Some(rpc.vote)) else {
+            return Ok(());
+        };
+        let entries = rpc.entries.iter().map(|entry| entry.log_id);
+        let mut ids = entries.chain(rpc.prev_log_id).chain(rpc.leader_commit);
+        match ids.any(|id| diverged::contradicts(committed, id)) {
+            true => Err(self.refuse_history(from).await),
+            false => Ok(()),
+        }
+    }
+
+    async fn refuse_history(&self, leader: NodeId) -> String {
+        let error = super::RaftError::Diverged { node: self.shared.incarnation.node, leader };
+        self.shared.refuse(error).await.to_string()
     }
 
     /// Delays the answer after many log conflicts in a row, so that a leader cannot retry in a tight loop. A leader
@@ -261,6 +296,10 @@ impl Server {
             Err(error) => return ChunkAnswer::Failed(error.to_string()),
         };
         let content = file.content.as_ref().expect("what was received was read");
+        let is_deposed = self.log.vote() > Some(chunk.vote);
+        if !is_deposed && diverged::is_missing_in(&content.machine, &self.shared.machine.borrow()) {
+            return ChunkAnswer::Failed(self.refuse_history(from).await);
+        }
         let snapshot = Snapshot { meta: content.machine.meta(), snapshot: file.clone() };
         // The slot stays locked, so no other snapshot is received until
         // openraft has installed this one or found it unnecessary.

@@ -6,6 +6,9 @@
 //! Bodies are encoded with postcard, in an envelope with a checksum. The choice of encoding hardly affects speed,
 //! because an append consists mostly of opaque entry bytes.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use bytes::Bytes;
 use highwater_shards::ids::NodeId;
 pub use openraft::raft::{
@@ -30,6 +33,8 @@ pub const SNAPSHOT_CHUNK: u16 = 0x0104;
 pub const TRANSFER_LEADER: u16 = 0x0105;
 /// RPC type of the leader's notice "your data directory is an older copy: it lacks entries that you acknowledged".
 pub const OLDER_COPY: u16 = 0x0106;
+/// Call kind of the question for a [`Position`], which a member asks when it has started.
+pub(super) const POSITION: u16 = 0x0107;
 /// Call kind of a proposal forwarded to the leader.
 pub const PROPOSE: u16 = 0x0301;
 
@@ -77,6 +82,35 @@ pub struct OlderCopy {
 impl Body for OlderCopy {
     const NAME: &'static str = "older copy";
     type Answer = ();
+}
+
+/// Asks a member for its [`Position`]. Nodes built from Git commit af744654 or earlier refuse it.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct AskPosition;
+
+impl Body for AskPosition {
+    const NAME: &'static str = "position";
+    type Answer = Position;
+}
+
+/// How far a member has come, and what it knows of the others.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) struct Position {
+    pub vote: Vote,
+    pub last_log: Option<LogId>,
+    /// On a leader, how long ago it sent the newest message that a majority has acknowledged.
+    pub quorum_age: Option<Duration>,
+    /// The nodes that are neither fenced nor stopping. `None` until the member has applied its own registration, before
+    /// which its metadata may be of any age.
+    pub active: Option<BTreeSet<NodeId>>,
+    /// The voters that the member has just stopped waiting for, or whose disks an operator has declared lost.
+    pub given_up: BTreeSet<NodeId>,
+}
+
+impl Position {
+    pub fn new(vote: Vote, last_log: Option<LogId>) -> Self {
+        Self { vote, last_log, quorum_age: None, active: None, given_up: BTreeSet::new() }
+    }
 }
 
 impl Body for Propose {

@@ -8,8 +8,10 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use highwater_shards::reactor::boot::{Executors, start_on};
+use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::reactor::handover::ToDriver;
 use highwater_shards::reactor::outside::Gate;
 use tokio::sync::{mpsc, watch};
@@ -322,6 +324,11 @@ fn cluster_setup(
         Ok(id) => Some((id, identity.founders.clone())),
         Err(_) if identity.cluster_id.is_empty() => None,
         Err(error) => return Err(NodeError::Resources(error.to_string())),
+    };
+    let wall = Duration::from_millis(u64::try_from(wall_ms()).unwrap_or_default());
+    let storage = match peers {
+        Some(_) => storage.with_election_wait(cluster.replication.election_wait, wall),
+        None => storage,
     };
     let raft = RaftConfig {
         heartbeat: cluster.raft.heartbeat_interval,

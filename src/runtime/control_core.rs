@@ -627,7 +627,7 @@ impl Loop {
             let ClusterView { forming, raft, net, gossip } = self.cluster.view();
             let snapshot = Snapshot {
                 ready: self.core.control.is_ready(),
-                waits_for: self.core.control.waits_for(),
+                waits_for: self.cluster.waits_for_voters().or_else(|| self.core.control.waits_for()),
                 image: Arc::new(self.core.control.image().clone()),
                 control: self.core.control.stats(),
                 control_loop: self.watch.stats(),

@@ -139,7 +139,13 @@ impl DataDir {
     /// contains the reason `why`.
     pub fn refuse(path: &Path, why: &str) {
         let why = format!("{why} (noted in {})", path.join(OLDER_COPY).display());
-        if let Err(error) = std::fs::write(path.join(OLDER_COPY), why) {
+        let write = || {
+            let mut file = File::create(path.join(OLDER_COPY))?;
+            file.write_all(why.as_bytes())?;
+            file.sync_all()?;
+            File::open(path)?.sync_all()
+        };
+        if let Err(error) = write() {
             tracing::error!(
                 "{}: do not start a node from here again; marking the data directory failed: {error}",
                 path.display()

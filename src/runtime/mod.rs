@@ -18,6 +18,8 @@ pub(crate) mod damage;
 #[cfg(feature = "node")]
 pub(crate) mod data_dir;
 #[cfg(feature = "node")]
+mod diverged;
+#[cfg(feature = "node")]
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod fronts;
 #[cfg(feature = "node")]

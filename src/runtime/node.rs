@@ -314,7 +314,7 @@ impl NodeError {
             | Self::Bucket(_)
             | Self::Tls(_)
             | Self::Forming(_)
-            | Self::Raft(RaftError::OlderCopy { .. })
+            | Self::Raft(RaftError::OlderCopy { .. } | RaftError::Diverged { .. })
             | Self::OlderCopy(_)
             | Self::NotAlone { .. }
             | Self::LogsWithoutMetadata { .. } => ExitStatus::Refused,

@@ -14,6 +14,7 @@ use highwater_shards::reactor::clock::wall_ms;
 
 use super::NodeError;
 use super::data_dir::{DataDir, OLDER_COPY, RESTORED, is_mended_by_replacing};
+use super::diverged::set_logs_aside;
 use super::owner::{self, Owner};
 use super::shards::entropy;
 use crate::config::{Config, Mode};
@@ -58,6 +59,10 @@ pub(super) fn open(config: &Config, data_dir: &DataDir) -> Result<OwnFiles, Node
     if let Some(found) = owner.map(|owner| owner.node).filter(|found| *found != remedy.node) {
         let file = path.join(owner::NAME);
         return Err(StoreError::OtherNode { file, found, configured: remedy.node }.into());
+    }
+    if data_dir.refusal().is_some_and(|why| why.starts_with(raft::DIVERGED)) {
+        set_logs_aside(config, data_dir, &store_config(config)?)?;
+        owner = Owner::read(path);
     }
     let files = match try_open(config, data_dir, &mut owner) {
         Err(damage) if is_damage(&damage) => {
@@ -204,7 +209,7 @@ impl Remedy {
                 let error = NodeError::OlderCopy(format!("the node's metadata is an older copy: {evidence}"));
                 marked(self.without_rejoining(&error))
             }
-            NodeError::Raft(RaftError::OlderCopy { .. }) => marked(error),
+            NodeError::Raft(RaftError::OlderCopy { .. } | RaftError::Diverged { .. }) => marked(error),
             NodeError::Forming(
                 Fatal::UnderOldIdentity { .. } | Fatal::Refused { why: Refused::DiskReplaced { .. }, .. },
             ) if rejoins => damaged(self.refused(), status),

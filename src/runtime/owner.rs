@@ -37,16 +37,17 @@ impl Owner {
         envelope::open(OWNER, &fs::read(data_dir.join(NAME)).ok()?).ok()
     }
 
+    pub fn write(self, data_dir: &Path) -> io::Result<()> {
+        let mut file = File::create(data_dir.join(NAME))?;
+        file.write_all(&envelope::seal(OWNER, &self))?;
+        file.sync_all()?;
+        File::open(data_dir)?.sync_all()
+    }
+
     /// Makes the file name this owner. A node runs without the file too, so a failure is only logged.
     pub fn keep(self, data_dir: &Path) {
-        let write = || -> io::Result<()> {
-            let mut file = File::create(data_dir.join(NAME))?;
-            file.write_all(&envelope::seal(OWNER, &self))?;
-            file.sync_all()?;
-            File::open(data_dir)?.sync_all()
-        };
         if Self::read(data_dir) != Some(self)
-            && let Err(error) = write()
+            && let Err(error) = self.write(data_dir)
         {
             tracing::warn!(%error, "cannot write {}", data_dir.join(NAME).display());
         }

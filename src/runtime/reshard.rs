@@ -112,12 +112,7 @@ pub(super) fn reshard(
         now = shards,
         "the number of shards has changed: redistributing the partition logs"
     );
-    let plan =
-        CorePlan { control: None, shards: vec![None; usize::from(before)], pinned: false, because: "" };
-    let mut setups = shard_setups(config, &plan, data_dir, (image, &notes.arrivals), &[])?;
-    setups.iter_mut().for_each(|setup| setup.listen.clear());
-    stop_in_order(start(setups)?)?;
-    let (logs, damaged) = collect(data_dir, before)?;
+    let (logs, damaged) = flush_journals(config, data_dir, (image, &notes.arrivals), before)?;
     let count = logs.len();
     notes.forget()?;
     write(&root.join(MAKING), deal(logs, image, shards), &damaged).map_err(failed)?;
@@ -126,6 +121,22 @@ pub(super) fn reshard(
     image.clear_local_shards();
     tracing::info!(logs = count, shards, "redistributed the partition logs over the shards");
     Ok(())
+}
+
+/// Starts `shards` shards without listeners and stops them, which moves all journaled records into the segment files.
+/// Returns what [`collect`] finds afterwards.
+pub(super) fn flush_journals(
+    config: &Config,
+    data_dir: &DataDir,
+    homes: (&Image, &[(PartitionId, Arrival)]),
+    shards: u16,
+) -> Result<(Vec<LogState>, Damaged), NodeError> {
+    let plan =
+        CorePlan { control: None, shards: vec![None; usize::from(shards)], pinned: false, because: "" };
+    let mut setups = shard_setups(config, &plan, data_dir, homes, &[])?;
+    setups.iter_mut().for_each(|setup| setup.listen.clear());
+    stop_in_order(start(setups)?)?;
+    collect(data_dir, shards)
 }
 
 /// Stops each shard as soon as it has finished recovery, and waits until all shards have ended.

@@ -11,6 +11,8 @@ use serde_json::Value;
 use crate::node::{Home, Node, free_port, free_ports, http_get, wait_for, without_own_settings};
 
 const REFUSED: i32 = 1;
+/// The wait for a missing voter, in tests that start a bare majority.
+pub const SHORT_WAIT_MS: u64 = 1000;
 
 /// The directories and settings of a test cluster's nodes 1 to N. All nodes share the same seed nodes and cluster
 /// secret.
@@ -56,6 +58,12 @@ impl Fleet {
             .set("cluster.cluster_addr", &format!("127.0.0.1:{peer}"))
             .set("cluster.seeds", &format!("[{}]", seeds.join(",")))
             .set("security.cluster_secret", "a secret of the live tests")
+    }
+
+    pub fn with_election_wait(mut self, wait_ms: u64) -> Self {
+        let set = |home: Home| home.set("cluster.replication.election_wait_ms", &wait_ms.to_string());
+        self.homes = self.homes.drain(..).map(set).collect();
+        self
     }
 
     pub fn start(&self) -> Vec<Option<Node>> {
@@ -210,7 +218,7 @@ fn a_new_leader_stands_after_each_kill_and_nothing_is_lost() {
 
 #[test]
 fn a_minority_refuses_changes_and_goes_on_by_itself_when_others_are_back() {
-    let fleet = Fleet::new("minority", 3);
+    let fleet = Fleet::new("minority", 3).with_election_wait(SHORT_WAIT_MS);
     let mut nodes = fleet.start();
     let homes: Vec<&Home> = fleet.homes.iter().collect();
     wait_for_leader(&homes);

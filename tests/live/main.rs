@@ -34,6 +34,7 @@ mod memory;
 mod names;
 mod network;
 mod node;
+mod older_copy;
 mod operator;
 mod own_files;
 mod partitions;

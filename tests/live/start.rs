@@ -7,7 +7,7 @@ use std::path::Path;
 
 use kafka_protocol::messages::MetadataRequest;
 
-use crate::cluster::{Fleet, highwater, wait_for_leader};
+use crate::cluster::{Fleet, SHORT_WAIT_MS, highwater, wait_for_leader};
 use crate::node::{Home, free_port, http_get, wait_for};
 use crate::wire::Conn;
 
@@ -187,7 +187,7 @@ fn copy(from: &Path, to: &Path) {
 /// If `anew` is true, the other two nodes are restarted first. They then no longer remember which log entries the
 /// rolled-back node had acknowledged.
 fn an_older_copy_is_refused(name: &str, anew: bool) {
-    let fleet = Fleet::new(name, 3);
+    let fleet = Fleet::new(name, 3).with_election_wait(SHORT_WAIT_MS);
     let mut nodes = fleet.start();
     let homes: Vec<&Home> = fleet.homes.iter().collect();
     let led = usize::try_from(wait_for_leader(&homes)).unwrap() - 1;

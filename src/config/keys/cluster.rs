@@ -173,6 +173,7 @@ pub(super) const KEYS: &[Key] = &[
         [
             "How long a node that is elected after a crash waits for a second replica to compare its log with. After that it",
             "leads unless it knows of damage, and records that its disk has lost unnoticed are lost.",
+            "Also how long nodes that start wait for a missing voter before they elect a metadata leader without it.",
         ]
     ),
     key!(

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use futures_util::Stream;
 use futures_util::stream::{self, StreamExt as _};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 pub use self::db::Place;
 use self::db::{Db, Marks, weight};
@@ -119,7 +119,8 @@ impl OpenLog {
         let Marks { vote, committed, purged, first, last, .. } = self.marks;
         let state =
             State { vote, committed, purged, first, last, tail: VecDeque::new(), tail_bytes: 0, writes: 0 };
-        let shared = Shared { db: self.db, progress, state: RefCell::new(state) };
+        let (state, deferred) = (RefCell::new(state), Notify::new());
+        let shared = Shared { db: self.db, progress, state, queue: queue.downgrade(), deferred };
         Ok(LogStore { reader: LogReader(Rc::new(shared)), queue, writer })
     }
 }
@@ -140,6 +141,9 @@ struct Shared {
     db: Arc<Db>,
     progress: Arc<Progress>,
     state: RefCell<State>,
+    queue: mpsc::WeakSender<Write>,
+    /// Signals that a new commit index waits for the next flush.
+    deferred: Notify,
 }
 
 struct State {
@@ -255,6 +259,31 @@ impl LogReader {
     /// Returns the last vote that was saved.
     pub fn vote(&self) -> Option<Vote> {
         self.0.state.borrow().vote
+    }
+
+    /// Returns the id of the last entry, or of the last purged one if the log is empty.
+    pub fn last(&self) -> Option<LogId> {
+        self.0.state.borrow().last
+    }
+
+    /// Returns the id of the last entry that is known to be committed.
+    pub fn committed(&self) -> Option<LogId> {
+        self.0.state.borrow().committed
+    }
+
+    /// Makes the commit index durable whenever it has stood still for `idle`. In a busy log it rides along with
+    /// the next entry. Without it, a member would not know after a crash which of its entries it has acted on.
+    pub async fn flush_commits(self, idle: Duration) {
+        loop {
+            self.0.deferred.notified().await;
+            while tokio::time::timeout(idle, self.0.deferred.notified()).await.is_ok() {}
+            let Some(queue) = self.0.queue.upgrade() else { return };
+            if let Ok(place) = queue.try_reserve() {
+                self.0.state.borrow_mut().writes += 1;
+                self.0.progress.waiting.fetch_add(1, Ordering::Release);
+                place.send(Write::FlushCommitted(self.committed()));
+            }
+        }
     }
 
     /// Whether the log thread is busy with a write that Raft is waiting for. Returns false while the thread is only
@@ -397,6 +426,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         state.writes += 1;
         state.committed = committed;
         place.send(Write::Committed(committed));
+        self.reader.0.deferred.notify_one();
         Ok(())
     }
 

@@ -30,11 +30,24 @@ const LAZY_MAX: usize = 256;
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 
 pub(super) enum Write {
-    Append { entries: Vec<LogEntry>, flushed: IOFlushed<TypeConfig>, at: Instant },
-    Vote { vote: Vote, done: oneshot::Sender<io::Result<()>>, at: Instant },
-    TruncateFrom { first: u64, done: oneshot::Sender<io::Result<()>> },
+    Append {
+        entries: Vec<LogEntry>,
+        flushed: IOFlushed<TypeConfig>,
+        at: Instant,
+    },
+    Vote {
+        vote: Vote,
+        done: oneshot::Sender<io::Result<()>>,
+        at: Instant,
+    },
+    TruncateFrom {
+        first: u64,
+        done: oneshot::Sender<io::Result<()>>,
+    },
     Purge(LogId),
     Committed(Option<LogId>),
+    /// Like `Committed`, but flushed at once.
+    FlushCommitted(Option<LogId>),
 }
 
 impl Write {
@@ -44,7 +57,7 @@ impl Write {
             Self::Vote { vote, .. } => Op::Vote(*vote),
             Self::TruncateFrom { first, .. } => Op::TruncateFrom(*first),
             Self::Purge(upto) => Op::Purge(*upto),
-            Self::Committed(upto) => Op::Committed(*upto),
+            Self::Committed(upto) | Self::FlushCommitted(upto) => Op::Committed(*upto),
         }
     }
 
@@ -251,7 +264,7 @@ impl LogWriter {
                 Write::Append { flushed, .. } => flushed.io_completed(error()),
                 // Sending fails only if the caller no longer waits.
                 Write::Vote { done, .. } | Write::TruncateFrom { done, .. } => drop(done.send(error())),
-                Write::Purge(_) | Write::Committed(_) => {}
+                Write::Purge(_) | Write::Committed(_) | Write::FlushCommitted(_) => {}
             }
         }
         self.progress.waiting.fetch_sub(waited, Ordering::Release);

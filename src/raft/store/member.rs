@@ -387,6 +387,10 @@ fn ended(error: RaftError) -> Error {
         RaftError::OlderCopy { node, evidence } => damaged(format!(
             "the folder of member {node} is an older copy ({evidence}): remove that member, and add one with a new id"
         )),
+        RaftError::Diverged { node, leader } => damaged(format!(
+            "the leader, member {leader}, lacks entries that member {node} knows as committed: keep this folder, \
+             remove the member, and add one with a new id"
+        )),
         error => damaged(error),
     }
 }

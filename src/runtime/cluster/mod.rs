@@ -145,6 +145,7 @@ struct Start {
 struct Running {
     raft: Raft,
     events: mpsc::Receiver<raft::Event>,
+    incarnation: Incarnation,
     cluster: ClusterId,
     founders: Founders,
     members: Members,
@@ -524,7 +525,7 @@ impl Cluster {
             gossip.map(|setup| Gossip::start(setup, self.member.node, incarnation, cluster, &self.seeds));
         let gossip = gossip.transpose()?;
         let leases = Leases::new(Times::of(patience).lease);
-        let running = Running { raft, events, cluster, founders, members, tick, gossip, leases };
+        let running = Running { raft, events, incarnation, cluster, founders, members, tick, gossip, leases };
         self.state = State::Running(Box::new(running));
         self.announce();
         Ok(vec![Effect::Input(control::Input::ClusterId(cluster.to_string().into()))])
@@ -570,6 +571,10 @@ impl Cluster {
             }
             (State::Running(running), Some(peers), change) => {
                 let leader = running.raft.status().leader;
+                // The request needs a leader, whose election may be waiting for this very node.
+                if let Change::Replace(node) | Change::RemoveByForce(node) = change {
+                    running.raft.declare_lost(node);
+                }
                 match leader {
                     Some(leader) if leader == self.member.node => {
                         effects = running.members.change(image, &change, reply);
@@ -664,6 +669,12 @@ impl Cluster {
             }),
             State::Keeping { .. } | State::Over => None,
         }
+    }
+
+    /// Describes the voters that the metadata log waits for, if it does.
+    pub fn waits_for_voters(&self) -> Option<String> {
+        let State::Running(running) = &self.state else { return None };
+        running.raft.waits_for()
     }
 
     pub fn view(&self) -> ClusterView {

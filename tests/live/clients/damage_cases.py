@@ -29,7 +29,11 @@ def journal_after_kill_of_all(fleet, damage):
     places = dict(ledger.in_journal(1, 50) for ledger in ledgers)
     for path, position in places.items():
         damage(path, position)
+    # Node 3 ends the wait for the missing voter. Node 1 still waits for a log to compare its own with.
+    patient = fleet.nodes[3].command
+    fleet.nodes[3].command = [re.sub(r"(election_wait_ms)=\d+", r"\1=1000", str(word)) for word in patient]
     fleet.start(1, 3)
+    fleet.nodes[3].command = patient
     fleet.until("nodes 1 and 3 to go on without node 2", lambda: fleet.fenced() == {2})
     fleet.start(2)
     fleet.settle()

@@ -67,6 +67,9 @@ struct State {
     lost_writes: u64,
 }
 
+/// All files of a disk at one moment, as a snapshot of a file system has them.
+pub struct Copy(BTreeMap<String, Vec<u8>>);
+
 #[derive(Clone)]
 enum Naming {
     Put { name: String, file: u64 },
@@ -210,6 +213,33 @@ impl Disk {
         if state.powered && state.life == self.life {
             state.crash();
         }
+    }
+
+    pub fn copy(&self) -> Copy {
+        let state = self.state();
+        Copy(
+            state
+                .names
+                .iter()
+                .map(|(name, file)| (name.clone(), state.files[file].current.clone()))
+                .collect(),
+        )
+    }
+
+    /// Replaces all files with those of `copy`.
+    pub fn restore(&self, copy: Copy) {
+        let mut state = self.state();
+        assert!(!state.powered, "a copy is put back while the node is down");
+        state.files.clear();
+        state.names.clear();
+        for (name, bytes) in copy.0 {
+            state.next_file += 1;
+            let file = state.next_file;
+            state.files.insert(file, Data { synced: bytes.clone(), current: bytes, unsynced: Vec::new() });
+            state.names.insert(name, file);
+        }
+        state.next_file += 1;
+        state.durable_names = state.names.clone();
     }
 
     /// Plans a power loss at the `ops`-th disk operation after this call.

@@ -8,12 +8,14 @@
 //! - [`disk`], [`workers`] and [`net`] are the simulated parts on which the group runs
 //! - [`world`] drives the simulation; [`checkers`] look at the
 //!   messages, at what control loops are told, and at what disks hold
+//! - [`older`] lets a voter return from an older copy of its disk
 //! - [`saboteur`] adds bugs, to test the checkers
 
 pub mod checkers;
 pub mod disk;
 pub mod net;
 pub mod node;
+pub mod older;
 pub mod saboteur;
 pub mod workers;
 pub mod world;
@@ -56,6 +58,7 @@ counts! {
     lives: "lives",
     crashes: "crashes",
     stalls: "stalls",
+    older_copies: "returns from an older copy",
     full_disks: "full disks",
     disk_operations: "operations of disks",
     /// Number of unsynced sectors that were lost in crashes.

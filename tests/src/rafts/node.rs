@@ -15,7 +15,7 @@ use highwater::metadata::command::{Command, Entry};
 use highwater::metadata::image::Image;
 use highwater::net::{CallError, Incoming};
 use highwater::raft::types::LogEntry;
-use highwater::raft::{self, APPEND, DiskId, Event, Member, Opened, Raft, RaftConfig, VOTE};
+use highwater::raft::{self, APPEND, DiskId, Event, Member, Opened, Raft, RaftConfig, RaftError, VOTE};
 use highwater::store::StoreError;
 use highwater_shards::ids::{NodeId, Revision};
 use tokio::sync::mpsc;
@@ -27,6 +27,9 @@ use super::net::{Call, Hub, Line, Reply};
 use super::saboteur::Sabotage;
 use super::workers::Slow;
 use crate::rng::Rng;
+
+/// The wall clock at the start of a run.
+const WALL: Duration = Duration::from_secs(1_800_000_000);
 
 /// A request of the simulation to a node.
 #[derive(Debug)]
@@ -65,6 +68,8 @@ pub enum Seen {
     },
     /// A requested membership change or leadership transfer has succeeded.
     Administered,
+    /// The node has found that its disk is an older copy, and stops.
+    OlderCopy,
     /// The node cannot start for lack of space.
     NoSpace,
     /// The node cannot start, or cannot go on, for the given reason.
@@ -82,6 +87,7 @@ impl Seen {
             Self::ProposalFailed { proposal, reason } => format!("{proposal:?} failed: {reason}"),
             Self::Leadership { term, leader } => format!("in term {term} leads {leader:?}"),
             Self::Administered => "a change was carried out".to_owned(),
+            Self::OlderCopy => "is refused as an older copy".to_owned(),
             Self::NoSpace => "finds no space to start".to_owned(),
             Self::Ended(why) => format!("ends: {why}"),
         }
@@ -92,6 +98,7 @@ impl Seen {
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub raft: RaftConfig,
+    pub election_wait: Duration,
     pub usual: Range<Duration>,
     /// Chance, in thousandths, that the node loses power right after it has
     /// answered a vote request. `ends_after_append` is the same for appends.
@@ -232,6 +239,8 @@ impl Body {
             usual: self.setup.usual.clone(),
             sabotage: self.setup.sabotage,
         };
+        let wall = WALL + Duration::from_nanos(self.hub.borrow().now().as_nanos());
+        let storage = storage.with_election_wait(self.setup.election_wait, wall);
         let started = Raft::start_with(self.setup.raft.clone(), storage, line, Rc::new(workers)).await;
         started.map_err(|error| Seen::Ended(error.to_string()))
     }
@@ -298,6 +307,7 @@ impl Body {
                 // The receiver may be gone.
                 let _ = reply.send(Box::new(image));
             }
+            Event::Failed(RaftError::OlderCopy { .. }) => self.tell(Seen::OlderCopy),
             Event::Failed(error) => self.tell(Seen::Ended(error.to_string())),
             other => self.tell(Seen::Ended(format!("an unknown event: {other:?}"))),
         }

@@ -24,6 +24,7 @@ use super::checkers::Checkers;
 use super::checkers::history::{Number, entry_of};
 use super::net::{Answer, Call, Hub, Mood, Reply};
 use super::node::{Life, Node, Order, Seen, Setup, member};
+use super::older::{ENDLESS, Fences, RESTORE_TIME, Victim};
 use super::saboteur::{self, Sabotage};
 use super::{Counts, Outcome};
 use crate::checkers::{Verdict, Violation, broken};
@@ -54,6 +55,10 @@ pub enum Event {
     Ask,
     Administer,
     Fault,
+    /// Takes a copy of the victim's disk.
+    Copy,
+    /// Puts that copy back.
+    Restore,
     GoOn {
         node: usize,
         life: u64,
@@ -74,6 +79,10 @@ pub struct World {
     checkers: Checkers,
     counts: Counts,
     sabotage: Option<Sabotage>,
+    victim: Option<Victim>,
+    fences: Fences,
+    /// The nodes that are kept down, each until some time of the run.
+    down_until: BTreeMap<usize, Duration>,
     next_number: Number,
     seed: u64,
     /// Upper limits on the message loss and delay that this run injects, and whether messages stay in order.
@@ -103,6 +112,15 @@ impl World {
         let crashes = rng.chance(500);
         let ends_after_vote = if crashes { *rng.pick(&[0, 100, 300]) } else { 0 };
         let ends_after_append = if crashes { *rng.pick(&[0, 0, 5]) } else { 0 };
+        let mut older = Rng::new(seed, "raft older copy", 0);
+        let has_victim = founders >= 3 && sabotage.is_none() && older.chance(400);
+        let election_wait = if has_victim { ENDLESS } else { Duration::from_millis(older.below(3000)) };
+        let victim = has_victim.then(|| Victim {
+            at: older.index(founders as usize),
+            copy: None,
+            was_restored: false,
+            rng: older,
+        });
         let setups = ids.map(|id| {
             // The clocks of the nodes go at different speeds.
             let speed = u32::try_from(rng.range(92..109)).expect("a small number");
@@ -116,7 +134,7 @@ impl World {
                 ..RaftConfig::new(id, Incarnation(1))
             };
             let usual = Duration::from_millis(1)..Duration::from_millis(disk_max);
-            Setup { raft, usual, ends_after_vote, ends_after_append, sabotage }
+            Setup { raft, election_wait, usual, ends_after_vote, ends_after_append, sabotage }
         });
         let setups = setups.collect();
         let worst = Mood {
@@ -134,6 +152,9 @@ impl World {
             checkers: Checkers::default(),
             counts: Counts::default(),
             sabotage,
+            victim,
+            fences: Fences::default(),
+            down_until: BTreeMap::new(),
             next_number: 1,
             seed,
             worst,
@@ -154,6 +175,7 @@ impl World {
         self.after(Duration::from_millis(500), Event::Ask);
         self.after(Duration::from_millis(1500), Event::Fault);
         self.after(Duration::from_secs(2), Event::Administer);
+        self.after(Duration::from_secs(2), Event::Copy);
         self.after(WORK, Event::Heal);
         while self.violation.is_none() {
             let event = self.next_event().await;
@@ -190,6 +212,10 @@ impl World {
 
     fn after(&self, delay: Duration, event: Event) {
         self.hub.borrow_mut().after(delay, event);
+    }
+
+    fn now(&self) -> Duration {
+        Duration::from_nanos(self.hub.borrow().now().as_nanos())
     }
 
     /// Runs the nodes until the next event is due, and returns the
@@ -248,6 +274,7 @@ impl World {
     fn on_crashed(&mut self, at: usize) {
         self.nodes[at].life = None;
         self.counts.crashes += 1;
+        self.fences.on_crashed(self.nodes[at].id, self.next_number);
         if let Some(healing) = &mut self.healing {
             healing.given.remove(&self.nodes[at].id);
         }
@@ -275,6 +302,8 @@ impl World {
                 self.counts.applied += 1;
                 self.checkers.history.applied(id, revision, &entry, &image)?;
                 let Some(number) = proposal.map(number_of) else { return Ok(()) };
+                self.fences.on_applied(id, number);
+                self.tell_active(at);
                 self.settled(at);
                 self.counts.proposals_done += 1;
                 if let Some(healing) = &mut self.healing
@@ -320,6 +349,12 @@ impl World {
                 self.counts.administered += 1;
                 Ok(())
             }
+            // A leader remembers what the node had acknowledged, and refuses it. The next leader takes it back.
+            Seen::OlderCopy if self.victim.as_ref().is_some_and(|it| it.at == at && it.was_restored) => {
+                self.nodes[at].life.iter().for_each(|life| life.disk.crash());
+                Ok(())
+            }
+            Seen::OlderCopy => Err(broken("lives", format!("node {id} is taken for an older copy"))),
             Seen::NoSpace => {
                 // The node is started again, as a supervisor would do.
                 if let Some(life) = &self.nodes[at].life {
@@ -328,6 +363,15 @@ impl World {
                 Ok(())
             }
             Seen::Ended(why) => Err(broken("lives", format!("node {id} cannot go on: {why}"))),
+        }
+    }
+
+    fn tell_active(&self, at: usize) {
+        let active = self.fences.active(self.nodes[at].id, self.nodes.iter().map(|node| node.id));
+        if let Some((raft, active)) =
+            self.nodes[at].life.as_ref().and_then(|life| life.raft.get()).zip(active)
+        {
+            raft.set_active(active);
         }
     }
 
@@ -347,6 +391,8 @@ impl World {
             Event::Ask => self.ask(),
             Event::Administer => self.administer(),
             Event::Fault => self.fault(),
+            Event::Copy => self.copy(),
+            Event::Restore => self.restore(),
             Event::GoOn { node, life } => {
                 if self.nodes[node].lives == life
                     && let Some(life) = &mut self.nodes[node].life
@@ -397,8 +443,13 @@ impl World {
         if self.nodes[at].life.is_some() {
             return;
         }
+        if let Some(left) = self.down_until.get(&at).and_then(|until| until.checked_sub(self.now())) {
+            return self.after(left + Duration::from_millis(1), Event::Start(at));
+        }
         let lives = self.nodes[at].lives + 1;
         let id = self.nodes[at].id;
+        self.fences.on_started(id);
+        self.running().into_iter().for_each(|other| self.tell_active(other));
         let seed = self.rng.draw();
         self.setups[at].raft.seed = seed;
         if self.sabotage != Some(Sabotage::LivesAlike) {
@@ -495,6 +546,7 @@ impl World {
         if let Some(leader) = leader {
             let order = match self.rng.below(8) {
                 0 | 1 => Order::Transfer(to),
+                2..=4 if self.victim.is_some() => Order::Transfer(to),
                 2 => Order::Demote(to),
                 3 | 4 => Order::Promote(to),
                 5 => Order::Learner(to),
@@ -519,12 +571,7 @@ impl World {
         let other = self.rng.index(self.nodes.len());
         let (one, two) = (self.nodes[at].id, self.nodes[other].id);
         match self.rng.below(12) {
-            0 => {
-                if let Some(life) = &self.nodes[at].life {
-                    life.disk.crash();
-                    self.on_crashed(at);
-                }
-            }
+            0 => self.crash(at),
             1 | 2 => {
                 let ops = match self.rng.flip() {
                     true => self.rng.range(1..20),
@@ -578,6 +625,62 @@ impl World {
         self.after(again, Event::Fault);
     }
 
+    fn crash(&mut self, at: usize) {
+        if let Some(life) = &self.nodes[at].life {
+            life.disk.crash();
+            self.on_crashed(at);
+        }
+    }
+
+    /// Copies the victim's disk. Another node then ends or is cut off, so that what follows is committed without it.
+    fn copy(&mut self) {
+        let is_member = |at| self.status(at).is_some_and(|status| status.committed.is_some());
+        let is_ready = self.victim.as_ref().is_some_and(|victim| is_member(victim.at));
+        let now = self.now();
+        let Some(victim) = self.victim.as_mut().filter(|_| self.healing.is_none()) else { return };
+        if !is_ready {
+            return self.after(LOOK, Event::Copy);
+        }
+        victim.copy = Some(self.nodes[victim.at].disk.copy());
+        let (other, ends) = (victim.rng.index(self.nodes.len()), victim.rng.flip());
+        let pause = Duration::from_millis(victim.rng.range(100..4000));
+        self.hub.borrow_mut().note("** a disk is copied", &[]);
+        if ends {
+            self.keep_down(other, now + pause);
+        } else {
+            let id = self.nodes[other].id;
+            let paths = self.nodes.iter().flat_map(|node| [(id, node.id), (node.id, id)]);
+            self.hub.borrow_mut().cut.extend(paths);
+        }
+        self.after(pause, Event::Restore);
+    }
+
+    /// Puts the copy back. Some other nodes end at the same moment, and may return later than the victim.
+    fn restore(&mut self) {
+        let Some(mut victim) = self.victim.take_if(|_| self.healing.is_none()) else { return };
+        let back = self.now() + RESTORE_TIME;
+        for at in 0..self.nodes.len() {
+            if at == victim.at {
+                self.keep_down(at, back);
+            } else if victim.rng.flip() {
+                self.keep_down(at, back + Duration::from_millis(victim.rng.below(4000)));
+            }
+        }
+        let node = &self.nodes[victim.at];
+        node.disk.restore(victim.copy.take().expect("a copy comes first"));
+        self.hub.borrow_mut().note(&format!("** node {} gets the older copy", node.id), &[]);
+        self.counts.older_copies += 1;
+        self.after(RESTORE_TIME, Event::Calm);
+        self.after(Duration::from_millis(victim.rng.range(3000..9000)), Event::Copy);
+        self.victim = Some(Victim { was_restored: true, ..victim });
+    }
+
+    fn keep_down(&mut self, at: usize, until: Duration) {
+        let known = self.down_until.entry(at).or_default();
+        *known = until.max(*known);
+        self.crash(at);
+    }
+
     fn calm(&mut self) {
         let mut hub = self.hub.borrow_mut();
         hub.cut.clear();
@@ -592,8 +695,15 @@ impl World {
             let (first, last) = (self.nodes[0].id, self.nodes[self.nodes.len() - 1].id);
             self.hub.borrow_mut().cut.extend([(first, last), (last, first)]);
         }
-        let since = Duration::from_nanos(self.hub.borrow().now().as_nanos());
-        self.healing = Some(Healing { since, ..Healing::default() });
+        self.healing = Some(Healing { since: self.now(), ..Healing::default() });
+        if self.victim.as_ref().is_some_and(|victim| victim.was_restored) {
+            // A leader that refuses the victim does so for all of its term.
+            for at in self.running() {
+                if self.status(at).is_some_and(|status| status.leader == Some(status.node)) {
+                    self.crash(at);
+                }
+            }
+        }
         for at in 0..self.nodes.len() {
             self.nodes[at].disk.set_full(false);
             self.nodes[at].disk.crash_never();
@@ -634,8 +744,7 @@ impl World {
             let id = self.nodes[at].id;
             self.healing.as_mut().expect("it heals").given.insert(id, number);
         }
-        let now = Duration::from_nanos(self.hub.borrow().now().as_nanos());
-        if now > since + HEAL {
+        if self.now() > since + HEAL {
             let said = self.running().into_iter().filter_map(|at| self.status(at));
             let said: Vec<String> = said
                 .map(|s| {

@@ -250,7 +250,12 @@ impl Storage {
         self.restore_lacking(state, damage, holes);
     }
 
-    pub(super) fn restore_lacking(&mut self, mut state: LogState, mut damage: Option<Damage>, holes: Vec<Hole>) {
+    pub(super) fn restore_lacking(
+        &mut self,
+        mut state: LogState,
+        mut damage: Option<Damage>,
+        holes: Vec<Hole>,
+    ) {
         if self.rebuild().is_some() {
             let since = self.arrived_at(state.partition).unwrap_or(Lsn::ZERO);
             (state.moved, state.noted) = (since, since);

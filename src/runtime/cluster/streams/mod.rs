@@ -8,7 +8,7 @@
 use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::{Adopted, ToDriver};
 
-use super::{Cluster, Effect, TaskResult};
+use super::{Cluster, Effect, State, TaskResult};
 use crate::metadata::image::{Image, NodeInfo};
 use crate::net::peers::{Registration, Stream};
 use crate::runtime::fronts::Fronts;
@@ -18,9 +18,14 @@ pub(super) const DIALS_MAX: usize = 1024;
 
 impl Cluster {
     /// Copies the node registrations from the cluster metadata to the network layer. The network layer checks
-    /// connecting nodes against these registrations during handshakes.
+    /// connecting nodes against these registrations during handshakes. Also tells Raft which nodes are active.
     pub fn learn(&mut self, image: &Image) {
         let Some(peers) = &self.peers else { return };
+        if let State::Running(running) = &self.state
+            && image.nodes.get(&self.member.node).is_some_and(|me| me.incarnation == running.incarnation)
+        {
+            running.raft.set_active(image.nodes.keys().copied().filter(|id| image.is_active(*id)).collect());
+        }
         let nodes = || {
             let registration =
                 |info: &NodeInfo| Registration { incarnation: info.incarnation, epoch: info.epoch };

@@ -57,6 +57,7 @@ pub(super) fn parse(record: &[u8]) -> Result<Option<(PartitionId, Damage)>, &'st
         return Err("the record of a damaged log has unknown fields");
     }
     let [is_tail_suspect, is_start_unknown, has_unconfirmed_epochs] = [1, 2, 8].map(|bit| flags & bit != 0);
-    let damage = Damage { holes, derived_end, is_tail_suspect, is_start_unknown, removed, has_unconfirmed_epochs };
+    let damage =
+        Damage { holes, derived_end, is_tail_suspect, is_start_unknown, removed, has_unconfirmed_epochs };
     Ok(Some((PartitionId { topic: TopicId::from_bytes(*topic), index: PartitionIndex(index) }, damage)))
 }
