@@ -164,8 +164,6 @@ impl<N: Network> Asker<N> {
         // An error means that the group has ended, which an event reports.
         let configs: Vec<BTreeSet<NodeId>> = configs.await.ok()?;
         let is_voter = configs.iter().any(|voters| voters.contains(&self.me));
-        let wait =
-            wait.filter(|_| !std::env::var("PLANTED").is_ok_and(|it| it == "raft_start_waits_for_nobody"));
         let start = wait.map(|wait| (ColdStart::new(self.me, configs, wait.wait), wait));
         let Some((mut start, wait)) = start.filter(|(start, _)| start.verdict(Duration::ZERO).is_none())
         else {
@@ -201,9 +199,6 @@ impl<N: Network> Asker<N> {
     async fn catch_up(&self, start: &mut ColdStart, began: Instant) {
         while let Some((floor, node)) = start.best_log().filter(|(best, _)| Some(*best) > self.log.last()) {
             self.gate.floor.send_replace(Some(Floor(Some(floor))));
-            if std::env::var("PLANTED").is_ok_and(|it| it == "raft_start_ignores_better_log") {
-                return;
-            }
             sleep(self.pause).await;
             let asked = began.elapsed();
             // A later answer may only lower the floor: this member has acknowledged nothing more in an earlier life.
