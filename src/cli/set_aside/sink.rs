@@ -92,6 +92,8 @@ impl<'a> TopicSink<'a> {
             |retention_ms: i64| retention_ms >= 0 && (0..wall_ms() - retention_ms).contains(&oldest_ms);
         let why = if self.setting("message.timestamp.type") == "LogAppendTime" {
             "would replace the timestamps: choose a topic with `message.timestamp.type=CreateTime`"
+        } else if self.setting("highwater.durability") == "replicated" {
+            "would acknowledge records before they are on disk: choose a topic with `highwater.durability=fsync`"
         } else if self.setting("cleanup.policy").contains("delete")
             && self.setting("retention.ms").parse().is_ok_and(is_expired)
         {
