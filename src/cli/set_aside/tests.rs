@@ -130,7 +130,7 @@ impl Sink for List {
         _: Compression,
     ) -> Result<(), Failure> {
         let value = record.value.unwrap()[0];
-        assert_eq!(at_ms, value.into());
+        assert_eq!(at_ms, i64::from(value));
         self.records.push((origin, value));
         Ok(())
     }

@@ -396,7 +396,11 @@ impl Plane<SimWire> for Planes {
             first_rebalance_delay: Duration::from_millis(*cx.rng.pick(&[0, 100, 3000])),
             feature_level: if cx.config.outdated == Some(node) && self.members[node].host.life == 0 {
                 FeatureLevel::TIERS
-            } else if cx.config.quorum || cx.config.forgets || cx.config.aims() {
+            } else if cx.config.quorum
+                || cx.config.forgets
+                || cx.config.aims()
+                || matches!(cx.config.damage, Some(Damage::OneNode(_)))
+            {
                 FeatureLevel::HIGHEST
             } else if cx.config.groups || cx.config.transactions || cx.config.repairs() {
                 FeatureLevel::REPAIR
