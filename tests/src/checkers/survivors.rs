@@ -2,6 +2,9 @@
 //! (invariant I15). This must hold even after a bug has let a replica lead that lacks committed records.
 //!
 //! A record is identified by its offset and leader epoch. What a replica with a damaged disk knew does not count.
+//!
+//! A log whose epochs were rebuilt from compacted segments may give an offset without a record no epoch, or an earlier
+//! one. So an epoch counts only at offsets that its leader has written.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,6 +19,8 @@ pub const NAME: &str = "I15 survivors";
 #[derive(Debug, Default)]
 pub struct Survivors {
     replicas: BTreeMap<(PartitionId, NodeId), Knowledge>,
+    /// The offsets that the leader of each epoch has written.
+    written: BTreeMap<(PartitionId, LeaderEpoch), Range<u64>>,
 }
 
 #[derive(Debug, Default)]
@@ -41,12 +46,29 @@ pub struct Remains<'a> {
     pub deleted: u64,
     /// Whether compaction or damage may have taken batches from a replica before it set its log aside.
     pub has_gaps: bool,
+    /// The offsets of the leader's log.
+    pub offsets: Range<u64>,
     /// Returns the leader epoch of the leader's record at an offset.
     pub on_leader: &'a dyn Fn(Offset) -> Option<LeaderEpoch>,
     pub set_aside: &'a dyn Fn(NodeId) -> Vec<AsideFile>,
 }
 
 impl Survivors {
+    /// Notes that the leader of `epoch` has a log that ends at `end`.
+    pub fn on_leader(
+        &mut self,
+        partition: PartitionId,
+        epoch: LeaderEpoch,
+        end: Offset,
+        epoch_of: &dyn Fn(Offset) -> Option<LeaderEpoch>,
+    ) {
+        let written = self.written.entry((partition, epoch)).or_insert_with(|| {
+            let own = (0..end.0).rev().take_while(|&at| epoch_of(Offset(at)) == Some(epoch));
+            own.last().unwrap_or(end.0)..end.0
+        });
+        written.end = written.end.max(end.0);
+    }
+
     pub fn on_look(
         &mut self,
         partition: PartitionId,
@@ -69,12 +91,19 @@ impl Survivors {
         self.replicas.remove(&(partition, node));
     }
 
+    fn has_written(&self, partition: PartitionId, epoch: LeaderEpoch, at: u64) -> bool {
+        self.written.get(&(partition, epoch)).is_some_and(|written| written.contains(&at))
+    }
+
     pub fn audit(&self, partition: PartitionId, remains: &Remains<'_>) -> Verdict {
         for (&(_, node), known) in self.replicas.iter().filter(|((id, _), _)| *id == partition) {
             let files = (remains.set_aside)(node);
             for (&epoch, range) in &known.committed {
                 let is_kept = |&at: &u64| {
-                    (remains.on_leader)(Offset(at)) == Some(epoch)
+                    let is_replaced = (remains.on_leader)(Offset(at))
+                        .is_some_and(|other| other != epoch && self.has_written(partition, other, at));
+                    !self.has_written(partition, epoch, at)
+                        || (remains.offsets.contains(&at) && !is_replaced)
                         || files.iter().any(|file| file.holds(at, epoch, remains.has_gaps))
                 };
                 if let Some(at) = (range.start.max(remains.deleted)..range.end).find(|at| !is_kept(at)) {
@@ -108,13 +137,17 @@ mod tests {
         let (partition, mut survivors) = (PartitionId::default(), Survivors::default());
         let (log_start, high_watermark, log_end) = (Offset(0), Offset(6), Offset(9));
         let look = ReplicaLook { leads: None, log_start, high_watermark, log_end, flushed_end: log_end };
+        let on_leader = |at: Offset| Some(LeaderEpoch(if at.0 < kept { 1 } else { 2 }));
+        survivors.on_leader(partition, LeaderEpoch(1), log_end, &|_| Some(LeaderEpoch(1)));
+        survivors.on_leader(partition, LeaderEpoch(2), log_end, &on_leader);
         survivors.on_look(partition, NodeId(1), &look, &|_| Some(LeaderEpoch(1)));
         let batches =
             || aside.iter().map(|(offsets, epoch)| (offsets.clone(), LeaderEpoch(*epoch))).collect();
         let remains = Remains {
             deleted,
             has_gaps,
-            on_leader: &|at| Some(LeaderEpoch(if at.0 < kept { 1 } else { 2 })),
+            offsets: deleted..log_end.0,
+            on_leader: &on_leader,
             set_aside: &|_| vec![AsideFile { offsets: 2..6, batches: batches() }],
         };
         survivors.audit(partition, &remains).is_ok()

@@ -233,6 +233,9 @@ impl Judge for ClusterCheckers {
             return Ok(());
         }
         let Some(truth) = self.truth.get(&partition) else { return Ok(()) };
+        if let Some(epoch) = look.leads {
+            self.survivors.on_leader(partition, epoch, look.log_end, epoch_of);
+        }
         if self.victim != Some(node) && truth.replicas.contains(&node) {
             self.survivors.on_look(partition, node, look, epoch_of);
         }

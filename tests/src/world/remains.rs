@@ -1,6 +1,6 @@
 //! Shows [`crate::checkers::survivors`] what is left of each partition when a run ends.
 
-use highwater_shards::ids::{NodeId, Offset, PartitionId};
+use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::shard::{ReplicaLook, Shard};
 
 use super::{Builder, FrontOf, World};
@@ -42,7 +42,6 @@ impl<B: Builder> World<B> {
                 self.plane.truth().and_then(|truth| truth[&id].leader).expect("the run waited for one");
             let (shard, look) = self.replica(index_of(leader), id).expect("the run waited for it");
             let log = self.config.log(id);
-            let has = |at: &Offset| (look.log_start..look.log_end).contains(at);
             let set_aside = |node| {
                 let hosts = self.nodes[index_of(node)].hosts.iter();
                 hosts.flat_map(|host| host.disk.set_aside(id)).collect::<Vec<_>>()
@@ -54,7 +53,8 @@ impl<B: Builder> World<B> {
                     self.judge.deleted(id)
                 },
                 has_gaps: log.compact || self.config.damage == Some(Damage::OneCopy),
-                on_leader: &|at| Some(at).filter(has).and_then(|at| shard.epoch_of(id, at)),
+                offsets: look.log_start.0..look.log_end.0,
+                on_leader: &|at| shard.epoch_of(id, at),
                 set_aside: &set_aside,
             };
             self.judge.audit_remains(id, &remains)?;
