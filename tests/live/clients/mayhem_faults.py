@@ -221,20 +221,26 @@ class Faults:
                 status, _, _ = self.fleet.run("partition", "move", name, "--node", n, "--core", core, at=n)
                 self.counts["handoffs beside a repair"] += not status
 
-    def during_repair(self, n, event):
-        """Damages a replica of node `n`, most often of a table. Calls `event` with the partition's state as soon as the
-        node has found that. Meanwhile replicas change cores, first those of that partition."""
-        mine = {name: each for name, each in self.fleet.partitions().items() if n in each["replicas"]}
-        if not mine:
-            return
-        weights = [8 if TOPICS.get(each["topic"]) is TABLE else 1 for each in mine.values()]
-        (name,) = self.random.choices(list(mine), weights)
+    def replica_with_segments(self, n):
+        """Returns a partition's name and state, most often a table's, and a node that has several segments of it. That is
+        node `n`, if it has a replica."""
+        partitions = self.fleet.partitions()
+        weights = [8 if TOPICS.get(each["topic"]) is TABLE else 1 for each in partitions.values()]
+        ((name, each),) = self.random.choices(list(partitions.items()), weights)
+        n = n if n in each["replicas"] else self.random.choice(each["replicas"])
+        segments = list(self.fleet.folder(n, each["topic"], each["partition"]).glob("*.log"))
+        return len(segments) > 1 and (name, each, n)
+
+    def during_repair(self, wanted, event):
+        """Damages a replica. Calls `event` with its node and the partition's state as soon as the node has found that.
+        Meanwhile replicas change cores, first those of that partition."""
+        name, each, n = self.fleet.until("a replica with segments", lambda: self.replica_with_segments(wanted))
         places = other_cores(self.fleet, self.random)
         places.sort(key=lambda place: (place[0] != name, self.random.random()))
         over = threading.Event()
         with (self.fleet.home / f"node-{n}.log").open("rb") as log, concurrent.futures.ThreadPoolExecutor() as pool:
             log.seek(0, os.SEEK_END)
-            self.make_holes(n, mine[name])
+            self.make_holes(n, each)
             check = pool.submit(self.fleet.run, "log", "verify", "--node", n, at=n)
             moves = pool.submit(self.hand_off_until, over, places * (self.random.random() < 0.7))
             try:
@@ -245,7 +251,7 @@ class Faults:
                         break
                     time.sleep(0.002)
                 self.linger(self.random.choice([0, 0, 0.02, 0.2]))
-                event(mine[name])
+                event(n, each)
             finally:
                 over.set()
             check.result()
@@ -254,25 +260,27 @@ class Faults:
     def leader_or_other(self, n, each):
         return each["leader"] if each["leader"] not in (n, None) else self.random.choice(sorted(set(each["replicas"]) - {n}))
 
-    def repair_loses_leader(self, n):
-        self.during_repair(n, lambda each: self.random.choice([self.kill, self.kill, self.stop])(self.leader_or_other(n, each)))
+    def repair_loses_leader(self, wanted):
+        end = self.random.choice([self.kill, self.kill, self.stop])
+        self.during_repair(wanted, lambda n, each: end(self.leader_or_other(n, each)))
 
-    def repair_is_killed(self, n):
-        self.during_repair(n, lambda _: self.random.choice([self.kill, self.kill, self.kill_all])(n))
+    def repair_is_killed(self, wanted):
+        end = self.random.choice([self.kill, self.kill, self.kill_all])
+        self.during_repair(wanted, lambda n, _: end(n))
 
-    def repair_is_damaged(self, n):
-        def damage_again(each):
+    def repair_is_damaged(self, wanted):
+        def damage_again(n, each):
             self.make_holes(n, each)
             self.kill(self.random.choice(each["replicas"]))
 
-        self.during_repair(n, damage_again)
+        self.during_repair(wanted, damage_again)
 
-    def repair_meets_anything(self, n):
-        def two_faults(each):
+    def repair_meets_anything(self, wanted):
+        def two_faults(n, each):
             self.random.choice([self.damage_running, self.damage_killed, self.damage_after_kill_of_all])(n)
             self.random.choice([self.kill, self.pause])(self.leader_or_other(n, each))
 
-        self.during_repair(n, two_faults)
+        self.during_repair(wanted, two_faults)
 
 
 def is_moving(fleet):
