@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use highwater_shards::mail::Durability;
 use highwater_sim::cluster::config::{
-    self, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, QUORUM_FROM, TRANSACTIONS_FROM,
+    self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, QUORUM_FROM, TRANSACTIONS_FROM,
 };
 use highwater_sim::cluster::{self, ClusterBuilder};
 use highwater_sim::config::{Config, Features, Topic};
@@ -142,9 +142,11 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
     let with_damage = DAMAGE_FROM..DAMAGE_FROM + share_of(40);
     let with_deletions = FORGETTING_FROM..FORGETTING_FROM + share_of(6);
     let by_quorum = QUORUM_FROM..QUORUM_FROM + share_of(40);
-    for seed in [without_groups, with_groups, with_transactions, with_damage, with_deletions, by_quorum]
-        .into_iter()
-        .flatten()
+    let aimed = AIMED_FROM..AIMED_FROM + share_of(12);
+    for seed in
+        [without_groups, with_groups, with_transactions, with_damage, with_deletions, by_quorum, aimed]
+            .into_iter()
+            .flatten()
     {
         let outcome = cluster::run(seed, false);
         assert_eq!(outcome.violation, None, "seed {seed}");
