@@ -1,4 +1,4 @@
-//! Detects that the leader lacks entries which this member knows as committed (rule R67 in `shards/README.md`).
+//! Detects that the leader lacks entries which this member knows as committed (rule R66 in `shards/README.md`).
 //!
 //! That happens only if the others stopped waiting for this member while one of them ran from an older copy of its
 //! disk. openraft takes all committed entries to match, so it would append the leader's history to this member's.

@@ -1,5 +1,5 @@
 //! Sets all partition logs aside, after the node has found that its metadata is of another history than the leader's
-//! (rule R67 in `shards/README.md`).
+//! (rule R66 in `shards/README.md`).
 //!
 //! The leader's history may lack the node's topics, and may have given the same leader epochs to other records. So no
 //! log can be compared with the leader's, and none may be deleted.

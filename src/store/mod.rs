@@ -29,7 +29,7 @@
 //! | log entries with `HandOver`, from feature level 6 on | 2 | 202bc83 |
 //! | log entries with `Queue`, from feature level 8 on | 2 | ace6202 |
 //! | log entries with `Tier`, from feature level 9 on | 2 | 08dcbed |
-//! | log entries with `RaiseVeto` or `UpholdVeto`, from feature level 10 on | 2 | COMMIT7 |
+//! | log entries with `RaiseVeto` or `UpholdVeto`, from feature level 10 on | 2 | 34bbfa5 |
 //! | metadata snapshot | 3 | 4281d30 |
 //! | snapshot with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
 //! | snapshot with the key-value store, from feature level 4 on | 5 | 9c36dd8 |
@@ -37,7 +37,7 @@
 //! | snapshot with the copies that a quorum assures, from feature level 7 on | 7 | eb2dc03 |
 //! | snapshot with share groups and the settings of groups, from feature level 8 on | 8 | ace6202 |
 //! | snapshot with what is in the bucket, from feature level 9 on | 9 | 08dcbed |
-//! | snapshot with vetoes, from feature level 10 on | 10 | COMMIT7 |
+//! | snapshot with vetoes, from feature level 10 on | 10 | 34bbfa5 |
 //!
 //! Feature level 5 adds listeners, users, ACLs, quotas and node draining. Its rows give a range of Git commits, because
 //! these features were added one by one.

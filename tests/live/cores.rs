@@ -77,20 +77,18 @@ fn a_partition_moves_under_a_producer_and_a_waiting_fetch_and_stays_after_a_kill
     assert!(ok, "{said}");
 }
 
-/// Copies the files of a running node that `names` lists, once it has written checkpoints.
-fn copies_of(home: &Home, names: &[&str]) -> Vec<(PathBuf, Vec<u8>)> {
+/// Copies each group of files of a running node, once it has written checkpoints.
+fn copies_of(home: &Home, groups: &[&[&str]]) -> Vec<Vec<(PathBuf, Vec<u8>)>> {
     let (ok, said) = run(home, "log verify");
     assert!(ok, "{said}");
-    names
-        .iter()
-        .map(|name| home.data.join(name))
-        .map(|path| (path.clone(), fs::read(path).unwrap()))
-        .collect()
+    let copy = |name: &&str| (home.data.join(name), fs::read(home.data.join(name)).unwrap());
+    groups.iter().map(|names| names.iter().map(copy).collect()).collect()
 }
 
 #[test]
 fn a_single_replica_keeps_all_records_when_files_from_before_its_handoffs_come_back() {
-    let names = ["journal-0/checkpoint", "journal-1/checkpoint", "metadata.redb"];
+    let names =
+        [&["journal-0/checkpoint"][..], &["journal-1/checkpoint"], &["metadata.redb", "metadata.redb-ahead"]];
     let home = Home::new("older")
         .two_shards()
         .set("storage.journal_file_bytes", "5MiB")
@@ -117,7 +115,8 @@ fn a_single_replica_keeps_all_records_when_files_from_before_its_handoffs_come_b
         // Only the new owner's journal has this record.
         write();
         node.kill();
-        for (_, (path, bytes)) in copies.iter().enumerate().filter(|(bit, _)| older >> bit & 1 == 1) {
+        let chosen = copies.iter().enumerate().filter(|(bit, _)| older >> bit & 1 == 1);
+        for (path, bytes) in chosen.flat_map(|(_, files)| files) {
             println!("round {older}: {} is older", path.display());
             fs::write(path, bytes).unwrap();
         }

@@ -4,6 +4,7 @@
 //! - `hello`, the first program in the README
 //! - `broker`, a message service that runs as three processes, each of which embeds one node
 
+use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
@@ -55,6 +56,8 @@ fn a_broker_with_an_engine_inside_loses_nothing_when_one_of_three_dies() {
 
     // It comes back with its data, and reads what came while it was away.
     nodes.push(serve("1"));
+    // A node that has just started waits for a missing voter, so the next one goes only once it has joined.
+    wait_for("node 1 to serve", || TcpStream::connect(format!("127.0.0.1:{port}")).ok());
     drop(nodes.remove(0));
     let mut follow = run("follow", RECORDS).spawn().unwrap();
     assert!(wait_for("all records to be read", || follow.try_wait().unwrap()).success());

@@ -45,7 +45,7 @@ fn records_that_an_unclean_election_cost_are_reported_until_they_are_in_a_topic(
     let mut fleet = Fleet::new("set-aside", 3);
     fleet.add(4);
     let (mut nodes, [first, asked, _, fourth]) = (fleet.start(), &fleet.homes[..]) else { unreachable!() };
-    ends(asked, "cluster wait --timeout 120", 0, "4 nodes up");
+    soon_ends(asked, "cluster wait --timeout 120", 0, "4 nodes up");
     let settings = [("min.insync.replicas", "1"), ("compression.type", "lz4"), ("retention.ms", "-1")];
     Conn::open(asked.client).unwrap().create_on("t", &[[1, 4]], &settings);
     assert!(nodes[3].take().unwrap().stop().success());

@@ -77,7 +77,7 @@ impl Control {
     }
 
     /// If the entry that followed `old` has registered this node after a clean stop, notes the partitions whose last
-    /// in-sync replica it was, and which have had no leader since (rule R65 in `shards/README.md`).
+    /// in-sync replica it was, and which have had no leader since (rule R61 in `shards/README.md`).
     pub(super) fn note_clean_stops(&mut self, old: &Image) {
         let (node, register) = (self.node(), &self.config.register);
         let (Some(before), Some(now)) = (old.nodes.get(&node), self.this()) else { return };

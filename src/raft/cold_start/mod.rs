@@ -183,7 +183,7 @@ impl<N: Network> Asker<N> {
                 );
                 self.gate.give_up(overdue);
                 // The missing voters may have terms that nobody here knows of. With a term above them all, no entry
-                // of theirs passes for one of ours (rule R67). Elections take more than a second on average.
+                // of theirs passes for one of ours (rule R66). Elections take more than a second on average.
                 let seconds = (wait.wall + began.elapsed()).as_secs().saturating_sub(TERMS_SINCE);
                 term = seconds.max(term.max(self.term()) + 1);
             }

@@ -1,4 +1,4 @@
-//! Decides when a member that has started may vote and follow a leader (rule R66 in `shards/README.md`).
+//! Decides when a member that has started may vote and follow a leader (rule R65 in `shards/README.md`).
 //!
 //! A member cannot see by itself that its disk is an older copy, which lacks votes and entries that it once
 //! acknowledged. Each of those that counted is on another voter too. So it first asks the others where they are, as in

@@ -175,7 +175,12 @@ fn for_an_older_leader_such_a_log_is_emptied_and_then_does_not_lead_alone() {
     let mut world = with_a_stale_log(&[A, B]);
     world.before_level_10 = [A].into();
     world.reassign(&ALL);
+    world.cut_off.insert(C);
     world.start_up(&[C]);
+    // The next checkpoint then takes a while.
+    world.direct(C, Directive::Verify);
+    world.run();
+    world.cut_off.clear();
     assert!(world.pass_until(5 * SECOND, |cluster| cluster.ends(C, 0).2 == 0));
     world.crash(&[A, B, C]);
     world.start_up(&[C]);

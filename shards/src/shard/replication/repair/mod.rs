@@ -234,7 +234,15 @@ impl Replication {
     /// Has the storage begin the segment of `step`. Returns `false` if the log's files are busy.
     fn begin_job(&mut self, replicas: &mut Replicas, slot: Slot, step: Step, source: Source) -> bool {
         let has_begun = match step {
-            Step::Recopy(at) => replicas.storage.begin_recopy(slot, at),
+            Step::Recopy(at) => {
+                // A transaction whose marker is lost with the tombstones would stay open. This also halts compaction,
+                // which would keep the files busy.
+                let partition = &mut replicas.partitions[slot];
+                if self.ends_stale(slot) || partition.derived_end().is_some() {
+                    partition.stop_deriving(partition.log_start());
+                }
+                replicas.storage.begin_recopy(slot, at)
+            }
             Step::Fill(from) => replicas.storage.begin_repair(slot, from),
             other => unreachable!("{other:?} writes no segment"),
         };
@@ -244,13 +252,9 @@ impl Replication {
         self.repairs.job = Some(Job::new(slot, self.now, false));
         let repair = self.repairs.all.get_mut(&slot).expect("the caller found it");
         repair.on_begun(step, &facts(replicas, slot, source));
-        let (cleaned, partition) = (replicas.storage.cleaned(slot), &mut replicas.partitions[slot]);
         // The new segment lowers `cleaned`, since its supplier may have compacted less (rule R58).
+        let (cleaned, partition) = (replicas.storage.cleaned(slot), &mut replicas.partitions[slot]);
         partition.removal.on_applied(cleaned);
-        // A transaction whose marker is lost with the tombstones would stay open.
-        if matches!(step, Step::Recopy(_)) && (repair.ends_stale || partition.derived_end().is_some()) {
-            partition.stop_deriving(partition.log_start());
-        }
         true
     }
 
@@ -272,7 +276,8 @@ impl Replication {
         if job.is_aside {
             self.on_set_aside(replicas, slot, range, is_done);
         } else {
-            self.repairs.counts.repairs += u64::from(is_done);
+            // A log that was only away says nothing about its disk.
+            self.repairs.counts.repairs += u64::from(is_done && !self.ends_stale(slot));
             let outcome = match is_done {
                 true => Rewritten::Done,
                 false if job.is_given_up => Rewritten::InVain,
