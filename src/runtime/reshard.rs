@@ -177,7 +177,8 @@ fn collect(data_dir: &DataDir, shards: u16) -> Result<(Vec<LogState>, Damaged), 
         if !matches!(checkpoint.resume, Resume::Clean { .. }) {
             return Err(unusable("the shard stopped without moving everything to segments".into()));
         }
-        logs.extend(checkpoint.logs);
+        // A departure speaks of the old shards, and would contradict the log itself on a new one.
+        logs.extend(checkpoint.logs.into_iter().filter(|log| !log.is_departure()));
         damaged.extend(damage);
     }
     logs.sort_unstable_by_key(|log| log.partition);
