@@ -103,8 +103,8 @@ fn acked_without_two_of_five(first: usize, outdated: Option<usize>) -> u64 {
         ..config::with(0, Features::default())
     };
     let mut world = World::new(config, ClusterBuilder, false);
-    let before = world.acked_until(ms(3000)).unwrap();
-    let acked = world.acked_until(ms(5000)).unwrap() - before;
+    let before = world.acked_until(ms(3000)).expect("no invariant is broken");
+    let acked = world.acked_until(ms(5000)).expect("no invariant is broken") - before;
     let Outcome { violation, counts, .. } = world.run();
     assert_eq!((violation, counts.kills), (None, 2));
     acked
