@@ -120,6 +120,8 @@ pub trait Judge: Debug {
 
     fn on_start(&mut self, node: usize, life: u32);
 
+    fn on_mark(&mut self, _node: usize, _: highwater_shards::marks::Branch) {}
+
     /// Records a node crash.
     ///
     /// `flush_within` is the flush deadline for topics that acknowledge before flushing (`Durability::Replicated`).

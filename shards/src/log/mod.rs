@@ -98,6 +98,15 @@ pub enum FatalReason {
         /// The error that the disk operation returned.
         error: DiskError,
     },
+    /// The journal's folder was removed while the shard ran.
+    #[error(
+        "journal {file}: cannot be created, because its folder is gone. Find out what removed it, then restart: \
+         the node repairs what is missing from other replicas"
+    )]
+    JournalFolderMissing {
+        /// The journal file that could not be created.
+        file: FileNo,
+    },
     /// A disk operation on the journal files failed during recovery.
     #[error(
         "journal: the files could not be listed or read at start: {error}. Check the disk and its permissions"

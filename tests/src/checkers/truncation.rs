@@ -23,6 +23,8 @@ struct Replica {
     life: u32,
     log_end: Offset,
     flushed_end: Offset,
+    /// Whether a crash may leave the log empty, because it may just have been recopied (rule R57).
+    may_be_voided: bool,
 }
 
 /// The observed state of a replica.
@@ -42,6 +44,14 @@ impl Truncations {
         self.replicas.remove(&(partition, node));
     }
 
+    /// Records that one of the node's stale logs is recopied. Until it takes records again, a crash may empty it.
+    pub fn on_recopied(&mut self, node: NodeId) {
+        self.replicas
+            .iter_mut()
+            .filter(|((_, of), _)| *of == node)
+            .for_each(|(_, it)| it.may_be_voided = true);
+    }
+
     /// Checks that a replica has not lost committed or flushed records since the previous call for that replica.
     ///
     /// - `truth` is the partition's current assignment, including its ISR.
@@ -53,10 +63,14 @@ impl Truncations {
         if !truth.replicas.contains(&node) {
             return Ok(());
         }
-        let last = self.replicas.insert((partition, node), Replica { life, log_end, flushed_end });
+        let last = self.replicas.get(&(partition, node)).copied();
+        let may_be_voided = last.is_some_and(|last| last.may_be_voided && last.log_end == log_end);
+        self.replicas.insert((partition, node), Replica { life, log_end, flushed_end, may_be_voided });
         let Some(last) = last else { return Ok(()) };
         if last.life != life {
-            if log_end < last.flushed_end && !self.left.contains(&(partition, node)) {
+            // An empty log has nothing on its disk.
+            let is_voided = last.may_be_voided && flushed_end == Offset::ZERO;
+            if log_end < last.flushed_end && !is_voided && !self.left.contains(&(partition, node)) {
                 let what = format!(
                     "{partition}: node {node} had {} on its disk and came back with {log_end}",
                     last.flushed_end

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, Revision, ShardId};
 use highwater_shards::mail::Assignment;
+use highwater_shards::marks::Branch;
 use highwater_shards::quorum::Quorum;
 use highwater_shards::shard::ReplicaLook;
 use highwater_shards::time::Instant;
@@ -194,6 +195,12 @@ impl Judge for ClusterCheckers {
 
     fn audit_remains(&self, partition: PartitionId, remains: &Remains<'_>) -> Verdict {
         self.survivors.audit(partition, remains)
+    }
+
+    fn on_mark(&mut self, node: usize, mark: Branch) {
+        if mark == Branch::StaleLogResumes {
+            self.truncations.on_recopied(node_id(node));
+        }
     }
 
     fn on_start(&mut self, node: usize, _: u32) {

@@ -30,9 +30,10 @@ impl SimDisk {
         self.backup = self.all_files().into_iter().map(|file| (file, self.content(file))).collect();
     }
 
-    /// Keeps a copy of a segment that is about to be cut or removed, on a disk that is to be damaged.
+    /// Keeps a copy of a segment that is about to be cut or removed, on a disk that is to be damaged. An earlier compaction's
+    /// output of the same name would be a limit that the manual states.
     pub(super) fn copy_before_truncation(&mut self, file: FileName) {
-        let is_plain = matches!(file, FileName::Segment(name) if !name.is_adopted());
+        let is_plain = matches!(file, FileName::Segment(name) if name.generation == 0);
         if is_plain && (self.is_rotten || !self.backup.is_empty()) && self.folders.find(file).is_some() {
             self.truncated.insert(file, self.content(file));
         }

@@ -13,6 +13,7 @@ use highwater_shards::marks::{self, Branch};
 use super::{Builder, Event, Fault, Phase, World};
 use crate::config::{Config, Damage};
 use crate::disk::Crash;
+use crate::judge::Judge;
 use crate::net::{index_of, node_id};
 use crate::plane::Plane;
 use crate::rng::Rng;
@@ -84,6 +85,7 @@ impl<B: Builder> World<B> {
     /// Handles a mark of a shard, or with `None` of the node's control plane.
     pub(super) fn on_mark(&mut self, node: usize, shard: Option<ShardId>, mark: Branch) {
         self.aims.reached.insert(mark);
+        self.judge.on_mark(node, mark);
         self.trace.mark(self.now, node_id(node), mark);
         let may_fail = self.phase == Phase::Faults && self.now >= self.faults_from;
         let Some(target) = self.aims.targets.get_mut(&mark).filter(|_| may_fail) else { return };

@@ -327,7 +327,12 @@ impl<B: Builder> World<B> {
                     self.counts.bad_disks += 1;
                     self.nodes[node].fatal_expected = true;
                     // Nodes of the first release cannot fill the hole that an unreadable sector leaves in a truncation.
-                    let spares_bytes = self.config.damage.is_none() && !self.config.forgets;
+                    // In a journal it is damage, which a budget may allow only on another node.
+                    let spares_bytes = match self.config.damage {
+                        Some(Damage::OneNode(victim)) => victim != node,
+                        Some(Damage::OneCopy) => true,
+                        None => !self.config.forgets,
+                    };
                     let faults = &mut self.host(node, shard).disk.faults;
                     faults.spares_bytes = spares_bytes;
                     match fault {

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use super::Resume;
 use super::{JournalConfig, LogPosition, OpCounter};
+use crate::log::FatalReason;
 use crate::log::disk::{DiskError, DiskOp, FileName, FileNo, OpNo};
 use crate::time::Instant;
 
@@ -343,7 +344,12 @@ impl Files {
     }
 
     /// Handles the result of creating or recycling a file.
-    pub fn on_made(&mut self, now: Instant, op: OpNo, result: Result<(), DiskError>) {
+    pub fn on_made(
+        &mut self,
+        now: Instant,
+        op: OpNo,
+        result: Result<(), DiskError>,
+    ) -> Result<(), FatalReason> {
         let Making { op: making, file, way, bytes } =
             self.making.take().expect("each file is made once and answered once");
         assert_eq!(making, op, "one file at a time is made");
@@ -358,6 +364,10 @@ impl Files {
                 self.ready.insert(file, bytes);
                 self.again_at = None;
             }
+            // What is written from now on would go to files that no recovery finds.
+            (Err(DiskError::Missing), Way::Prepare) => {
+                return Err(FatalReason::JournalFolderMissing { file });
+            }
             (Err(error), _) => {
                 tracing::error!(%file, %error, "cannot create journal file; retrying every second");
                 // After a failed rename, the file may have its old name or the new one.
@@ -367,6 +377,7 @@ impl Files {
                 self.again_at = Some(now + MAKE_RETRY);
             }
         }
+        Ok(())
     }
 
     pub fn on_removed(&mut self, op: OpNo, result: Result<(), DiskError>) {

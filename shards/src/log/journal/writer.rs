@@ -549,7 +549,7 @@ impl Writer {
             DiskEvent::Written { op, result } => self.on_written(now, op, result, events)?,
             DiskEvent::Unwritten { op, parts } => self.on_unwritten(now, op, parts),
             DiskEvent::Synced { op, result } => self.on_synced(op, result, events)?,
-            DiskEvent::Prepared { op, result } => self.on_prepared(now, op, result, events),
+            DiskEvent::Prepared { op, result } => self.on_prepared(now, op, result, events)?,
             DiskEvent::Done { op, result } => self.files.on_removed(op, result),
             // The results of recovery's operations may arrive late. Nothing waits for them.
             _ => {}
@@ -661,13 +661,14 @@ impl Writer {
         op: OpNo,
         result: Result<(), DiskError>,
         events: &mut VecDeque<JournalEvent>,
-    ) {
+    ) -> Result<(), FatalReason> {
         let made = result.is_ok();
         self.files.was_late = self.waits_for_file();
-        self.files.on_made(now, op, result);
+        self.files.on_made(now, op, result)?;
         if made && self.room_at.is_none() {
             self.tell_room(events);
         }
+        Ok(())
     }
 
     fn tell_room(&mut self, events: &mut VecDeque<JournalEvent>) {

@@ -156,6 +156,19 @@ fn file_that_cannot_be_recycled_is_made_anew() {
 }
 
 #[test]
+fn a_folder_that_is_gone_ends_the_journal() {
+    let mut rig = Rig::new(config());
+    rig.poll();
+    while !rig.doing().contains("prepare") {
+        rig.complete(0);
+        rig.poll();
+    }
+    let event = rig.disk.fail(rig.index_of("prepare"), DiskError::Missing);
+    rig.give(event);
+    assert!(matches!(rig.fatal, Some(FatalReason::JournalFolderMissing { .. })));
+}
+
+#[test]
 fn recovery_begins_with_the_file_of_the_checkpoint() {
     let mut rig = Rig::running();
     fill(&mut rig, 30);
