@@ -324,7 +324,9 @@ impl Replication {
             if patience == Patience::Waiting && !self.has_heard_appeal(slot, appeal) {
                 return;
             }
-            if let Some(answer) = self.upholder(replicas, slot, appeal) {
+            let upholder = self.upholder(replicas, slot, appeal);
+            let answers = &self.candidacies.all[&slot].answers;
+            if let Some(&answer) = answers.iter().find(|answer| Some(answer.node) == upholder) {
                 marks::reach(Branch::VetoUpheld);
                 return self.pass_lead(replicas, slot, answer, Reason::VetoUpheld);
             }

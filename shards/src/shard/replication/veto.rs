@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use super::Replication;
-use super::candidacy::Answer;
 use crate::ids::{NodeId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, Branch};
@@ -80,13 +79,13 @@ impl Replication {
     }
 
     /// Returns the replica that is to lead in the place of a candidate, because of a veto.
-    pub(super) fn upholder(&self, replicas: &Replicas, slot: Slot, appeal: Appeal) -> Option<Answer> {
+    pub(super) fn upholder(&self, replicas: &Replicas, slot: Slot, appeal: Appeal) -> Option<NodeId> {
         let logs =
             self.candidacies.all[&slot].answers.iter().filter_map(|answer| Some((answer, answer.standing?)));
         let better = logs.filter(|(answer, log)| {
             let can_lead = self.may_succeed(answer.node) && self.is_running(answer.node) && !log.is_blind;
             can_lead && appeal.favours(&replicas.partitions[slot], log)
         });
-        better.max_by_key(|(_, log)| (log.joined, log.log_end)).map(|(answer, _)| *answer)
+        better.max_by_key(|(_, log)| (log.joined, log.log_end)).map(|(answer, _)| answer.node)
     }
 }

@@ -457,7 +457,7 @@ impl World {
 
 #[test]
 fn random_faults_break_no_invariant() {
-    let seeds = std::env::var("HIGHWATER_SEEDS").map_or(200, |seeds| seeds.parse().unwrap());
+    let seeds = option_env!("HIGHWATER_SEEDS").map_or(200, |seeds| seeds.parse().unwrap());
     let (mut settled, mut vacancies) = (0, 0);
     for seed in 0..seeds {
         let mut world = World::new(seed, Planted::Nothing);
