@@ -9,6 +9,7 @@ use highwater_shards::repair::{DamagedReplica, RepairState, RepairStats};
 use serde::{Deserialize, Serialize};
 
 use super::set_aside::Inventory;
+pub use super::silence::Silence;
 use crate::metadata::image::Image;
 use crate::text::command;
 
@@ -52,18 +53,6 @@ pub struct Counts {
     pub fetched_bytes: u64,
     pub lost_offsets: u64,
     pub set_aside_offsets: u64,
-}
-
-/// Why a node gave no report.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Silence {
-    /// It is fenced.
-    Down,
-    NoAnswer,
-    NotReady,
-    /// It refuses the query: its release is older, or it was built without the admin port.
-    TooOld,
 }
 
 /// A replica that is damaged, or that is elected and does not lead yet.

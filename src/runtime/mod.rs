@@ -61,6 +61,8 @@ mod shards;
 #[cfg(feature = "node")]
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod signals;
+#[cfg(feature = "metrics")]
+mod silence;
 pub mod swim;
 
 #[cfg(feature = "node")]

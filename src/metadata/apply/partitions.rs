@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
-use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
+use highwater_shards::ids::{NodeId, PartitionId, TopicId};
 use imbl::OrdMap;
 
-use super::quorum::{Copies, commit, wanted};
+use super::quorum::{Copies, commit, id_at, wanted};
 use crate::command::{ElectLeaders, ElectionKind};
 use crate::delta::Delta;
 use crate::election::{Elect, Rules, Target, settle_under};
@@ -20,13 +20,6 @@ use crate::topic_config::{self, Settings};
 /// Returns the election rules for the given nodes and topic settings.
 pub(super) fn rules(nodes: &OrdMap<NodeId, Arc<NodeInfo>>, settings: Settings) -> Rules<'_> {
     Rules { isr_min: settings.isr_min, unclean: settings.unclean, nodes }
-}
-
-pub(super) fn id_at(topic: TopicId, at: usize) -> PartitionId {
-    PartitionId {
-        topic,
-        index: PartitionIndex(u32::try_from(at).expect("bounded by PARTITIONS_PER_TOPIC_MAX")),
-    }
 }
 
 impl Image {

@@ -5,15 +5,21 @@
 //! ELR, and each committed record is on an *assured* number of them. That number falls at once with whatever may lower
 //! it, and rises only by the leader's ISR proposal, which *confirms* that its members have the wanted copies.
 
-use highwater_shards::ids::{NodeId, PartitionId, TopicId};
+use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use highwater_shards::marks::{self, Branch};
 use highwater_shards::quorum::{Quorum, wanted_among};
 
-use super::partitions::id_at;
 use crate::delta::Delta;
 use crate::election::Commit;
 use crate::image::{FeatureLevel, Image, PartitionState, Topic};
 use crate::topic_config;
+
+pub(super) fn id_at(topic: TopicId, at: usize) -> PartitionId {
+    PartitionId {
+        topic,
+        index: PartitionIndex(u32::try_from(at).expect("bounded by PARTITIONS_PER_TOPIC_MAX")),
+    }
+}
 
 /// How many copies a topic that commits by quorum asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
