@@ -142,12 +142,12 @@ pub fn read_batches(mut bytes: &[u8]) -> Vec<Record> {
             "CRC of the batch at {base}"
         );
         assert_eq!(batch[ATTRIBUTES_AT + 1] & 7, 0, "this suite writes uncompressed batches");
-        assert_eq!(field(LAST_DELTA_AT) + 1, field(COUNT_AT), "count of the batch at {base}");
-        let mut rest = &batch[HEADER..];
-        for delta in 0..field(COUNT_AT) {
+        // Compaction leaves fewer records than offsets.
+        let (mut rest, mut left) = (&batch[HEADER..], base..=base + i64::from(field(LAST_DELTA_AT)));
+        for number in 0..field(COUNT_AT) {
             let record =
-                read_record(&mut rest, base).unwrap_or_else(|| panic!("record {delta} of batch {base}"));
-            assert_eq!(record.offset, base + i64::from(delta));
+                read_record(&mut rest, base).unwrap_or_else(|| panic!("record {number} of batch {base}"));
+            assert!(left.any(|offset| offset == record.offset), "offset of record {number} of batch {base}");
             records.push(record);
         }
         assert!(rest.is_empty(), "the batch at {base} has bytes after its last record");

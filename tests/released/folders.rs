@@ -8,7 +8,7 @@ use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::protocol::StrBytes;
 
-use super::{WITH_DIRECTORIES, level_5, noted};
+use super::{RELEASES, level_5, noted};
 use crate::cluster::{highwater, topics, wait_for_leader};
 use crate::node::{Home, Node, wait_for};
 use crate::records::Record;
@@ -82,7 +82,7 @@ fn check_groups(home: &Home, is_first_life: bool) {
 
 #[test]
 fn a_nodes_directory_opens_whole() {
-    for release in WITH_DIRECTORIES {
+    for release in RELEASES {
         for end in ["stopped", "killed"] {
             let home = Home::new("released").small_journal().two_shards().set("profile", "dev");
             let home = level_5::with_logins(home);
@@ -102,7 +102,7 @@ fn a_nodes_directory_opens_whole() {
 
 #[test]
 fn the_directories_of_a_cluster_open_whole() {
-    for release in WITH_DIRECTORIES {
+    for release in RELEASES {
         for end in ["stopped", "killed"] {
             let homes: Vec<Home> = (1..=3)
                 .map(|id| {

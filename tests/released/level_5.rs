@@ -20,6 +20,8 @@ pub(super) fn with_logins(home: Home) -> Home {
     home.set("kafka.listeners", &listeners.to_string())
         .set("security.acl.enabled", "true")
         .set("security.superusers", "ANONYMOUS")
+        // The stored groups only get older.
+        .set("cluster.groups.offsets_retention_ms", "36500d")
 }
 
 fn run(line: &str) -> String {

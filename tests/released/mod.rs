@@ -13,8 +13,6 @@ use std::path::{Path, PathBuf};
 
 /// The commits that count as released.
 const RELEASES: [&str; 3] = ["4281d30", "d425cae", "af744654"];
-/// The releases whose data directories are kept.
-const WITH_DIRECTORIES: [&str; 2] = ["4281d30", "d425cae"];
 
 fn noted(release: &str, file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(release).join(file)
