@@ -5,7 +5,7 @@
 
 mod rules;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use highwater_shards::marks::{self, Branch};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::VoteRequest;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::rules::{ColdStart, Verdict};
@@ -50,7 +50,9 @@ struct Floor(Option<LogId>);
 /// Admits a member's votes and acknowledgements.
 pub(super) struct Gate {
     /// `None` while the member waits.
-    floor: watch::Sender<Option<Floor>>,
+    floor: Cell<Option<Floor>>,
+    /// Not a `watch`, which wakes its waiters in random order: a seed of the simulator must be one run.
+    opened: Notify,
     /// How long a call is held back before it is refused.
     hold: Duration,
     state: RefCell<State>,
@@ -76,23 +78,28 @@ impl State {
 
 impl Gate {
     pub fn closed(hold: Duration) -> Self {
-        Self { floor: watch::Sender::new(None), hold, state: RefCell::default() }
+        Self { floor: Cell::new(None), opened: Notify::new(), hold, state: RefCell::default() }
     }
 
     pub fn open(&self) {
-        self.floor.send_replace(Some(Floor(None)));
+        self.open_above(None);
+    }
+
+    fn open_above(&self, floor: Option<LogId>) {
+        self.floor.set(Some(Floor(floor)));
+        self.opened.notify_waiters();
     }
 
     /// Waits briefly until this member may follow a leader. `caller` is `None` for the member's own candidacy.
     pub async fn admit(&self, caller: Option<NodeId>) -> Result<(), String> {
-        if self.floor.borrow().is_some() {
+        if self.floor.get().is_some() {
             return Ok(());
         }
         if caller.is_some() {
             self.state.borrow_mut().caller = caller;
         }
-        match timeout(self.hold, self.floor.subscribe().wait_for(Option::is_some)).await {
-            Ok(_) => Ok(()),
+        match timeout(self.hold, self.opened.notified()).await {
+            Ok(()) => Ok(()),
             Err(_) => Err("this node has just started, and waits for the other voters".into()),
         }
     }
@@ -100,7 +107,7 @@ impl Gate {
     /// Like [`Self::admit`], for a vote for a candidate whose log ends at `last_log`.
     pub async fn admit_vote(&self, caller: Option<NodeId>, last_log: Option<LogId>) -> Result<(), String> {
         self.admit(caller).await?;
-        match *self.floor.borrow() {
+        match self.floor.get() {
             Some(Floor(floor)) if last_log < floor => {
                 marks::reach(Branch::CandidateBelowFloor);
                 Err("another voter has a better log than the candidate".into())
@@ -198,7 +205,7 @@ impl<N: Network> Asker<N> {
     /// again and again, because it may lose an uncommitted tail.
     async fn catch_up(&self, start: &mut ColdStart, began: Instant) {
         while let Some((floor, node)) = start.best_log().filter(|(best, _)| Some(*best) > self.log.last()) {
-            self.gate.floor.send_replace(Some(Floor(Some(floor))));
+            self.gate.open_above(Some(floor));
             sleep(self.pause).await;
             let asked = began.elapsed();
             // A later answer may only lower the floor: this member has acknowledged nothing more in an earlier life.
