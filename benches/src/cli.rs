@@ -433,6 +433,22 @@ pub enum Floor {
         #[arg(long)]
         json: bool,
     },
+    /// Measure durable writes of 4 KiB between durable bulk writes, on fresh blocks and with O_DIRECT
+    Mixed {
+        /// Folder on the disk to measure; it needs room for all that is written
+        #[arg(long)]
+        dir: PathBuf,
+        /// Small writes per second
+        #[arg(long, short = 'r', default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+        rate: u64,
+        /// Bytes of bulk per second, in writes of 1 MiB
+        #[arg(long, default_value = "100MiB", value_parser = parse_size)]
+        bulk: usize,
+        #[arg(long, short = 'd', default_value = "10s", value_parser = parse_duration)]
+        duration: Duration,
+        #[arg(long)]
+        json: bool,
+    },
     /// Bare TCP ping-pong between two processes with blocking sockets
     Tcp {
         #[arg(long, default_value = "1KiB", value_parser = parse_size)]

@@ -149,6 +149,7 @@ impl Total {
                 let into = &mut self.interval;
                 into.latencies.add(&interval.latencies).expect("equal bounds");
                 into.send_lag.add(&interval.send_lag).expect("equal bounds");
+                into.stalls += interval.stalls;
             }
         }
     }

@@ -45,6 +45,7 @@
 //!
 //! # What the machine can do without a broker.
 //! highwater-bench floor disk --dir ./data      # 4 KiB write + fdatasync
+//! highwater-bench floor mixed --dir ./data     # the same between bulk writes, on fresh blocks
 //! highwater-bench floor tcp --size 1KiB        # bare ping-pong of two processes
 //! highwater-bench floor stream                 # one-way loopback rate
 //! highwater-bench floor echo                   # a tokio echo server: rate, latency, CPU per message
@@ -177,6 +178,9 @@ fn measure_floor(floor: Floor) -> Result<()> {
     match floor {
         Floor::Disk { dir, size, file_size, duration, json } => {
             floor::print(&floor::disk::measure(&dir, size, file_size, duration)?, "write", json)
+        }
+        Floor::Mixed { dir, rate, bulk, duration, json } => {
+            floor::print(&[floor::mixed::measure(&dir, rate, bulk, duration)?], "write", json)
         }
         Floor::Tcp { size, reply_size, duration, json } => {
             let row = floor::tcp::measure(size, reply_size.unwrap_or(size), duration)?;

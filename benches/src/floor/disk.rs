@@ -12,7 +12,7 @@ use crate::load::recorder::latency_histogram;
 use crate::units::size;
 
 /// Direct I/O needs memory and offsets that are aligned to the device's block; a page satisfies all devices.
-const ALIGNMENT: usize = 4096;
+pub(super) const ALIGNMENT: usize = 4096;
 
 pub fn measure(dir: &Path, block: usize, file_bytes: usize, duration: Duration) -> Result<Vec<FloorRow>> {
     if block == 0 || !block.is_multiple_of(ALIGNMENT) || file_bytes < block {

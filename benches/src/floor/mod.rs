@@ -3,6 +3,7 @@
 
 pub mod disk;
 pub mod echo;
+pub mod mixed;
 pub mod stream;
 pub mod tcp;
 
@@ -24,6 +25,7 @@ pub struct FloorRow {
     pub bytes_per_second: f64,
     pub p50_us: Option<f64>,
     pub p99_us: Option<f64>,
+    pub p99_9_us: Option<f64>,
     pub max_us: Option<f64>,
     /// CPU time of the server process per message.
     pub server_cpu_us: Option<f64>,
@@ -37,6 +39,7 @@ impl FloorRow {
             bytes_per_second,
             p50_us: None,
             p99_us: None,
+            p99_9_us: None,
             max_us: None,
             server_cpu_us: None,
         }
@@ -46,6 +49,7 @@ impl FloorRow {
         let us = |ns: u64| Some(ns as f64 / 1e3);
         self.p50_us = us(latencies.value_at_quantile(0.5));
         self.p99_us = us(latencies.value_at_quantile(0.99));
+        self.p99_9_us = us(latencies.value_at_quantile(0.999));
         self.max_us = us(latencies.max());
         self
     }

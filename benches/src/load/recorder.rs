@@ -17,6 +17,26 @@ pub fn latency_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(64, LATENCY_NS_MAX, 3).expect("constant bounds are valid")
 }
 
+/// A request that takes longer than this is part of a stall.
+const STALL_NS: u64 = SECOND / 100;
+
+/// Groups slow requests into stalls. One pause delays every request that is due meanwhile, so slow requests whose
+/// waits overlap are one stall.
+#[derive(Debug, Default)]
+struct StallDetector {
+    stalled_until_ns: u64,
+}
+
+impl StallDetector {
+    /// Returns whether this request begins a stall. Requests must come in the order of their answers.
+    fn begins_stall(&mut self, due_ns: u64, answered_ns: u64) -> bool {
+        if answered_ns.saturating_sub(due_ns) <= STALL_NS {
+            return false;
+        }
+        due_ns >= std::mem::replace(&mut self.stalled_until_ns, answered_ns)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     Warmup,
@@ -72,6 +92,8 @@ pub struct Interval {
     /// Time from when each request could have been sent until the client sent it, in nanoseconds. Waiting for a free
     /// in-flight slot does not count. Meaningful only in open-loop runs.
     pub send_lag: Histogram<u64>,
+    /// See [`StallDetector`]. Each worker counts its own.
+    pub stalls: u64,
     pub requests: u64,
     pub records: u64,
     pub bytes: u64,
@@ -117,6 +139,7 @@ impl Interval {
             end_ns,
             latencies: latency_histogram(),
             send_lag: latency_histogram(),
+            stalls: 0,
             requests: 0,
             records: 0,
             bytes: 0,
@@ -127,6 +150,7 @@ impl Interval {
     pub fn add(&mut self, other: &Interval) {
         self.latencies.add(&other.latencies).expect("equal bounds");
         self.send_lag.add(&other.send_lag).expect("equal bounds");
+        self.stalls += other.stalls;
         self.requests += other.requests;
         self.records += other.records;
         self.bytes += other.bytes;
@@ -155,6 +179,7 @@ pub struct Recorder {
     window: Window,
     notes: Sender<Note>,
     current: Interval,
+    stalls: StallDetector,
     /// Number of records produced or fetched so far, including the warm-up. A produced record counts when acknowledged,
     /// or when sent if acks=0. The worker uses this count to decide when the run is over.
     pub records_done: u64,
@@ -174,7 +199,7 @@ impl Recorder {
         notes: Sender<Note>,
     ) -> Recorder {
         let current = Interval::empty(role, window.phase(begin_ns), begin_ns, window.next_cut(begin_ns));
-        Recorder { worker, role, window, notes, current, records_done: 0 }
+        Recorder { worker, role, window, notes, current, stalls: StallDetector::default(), records_done: 0 }
     }
 
     /// Sends all intervals that ended by `now_ns` to the collector. Must be called before
@@ -230,6 +255,9 @@ impl Recorder {
         if self.is_measured(due_ns) || self.current.phase == Phase::Warmup {
             self.current.latencies.saturating_record_n(now_ns.saturating_sub(due_ns), count);
         }
+        if self.is_measured(due_ns) && self.stalls.begins_stall(due_ns, now_ns) {
+            self.current.stalls += 1;
+        }
     }
 
     fn is_measured(&self, due_ns: u64) -> bool {
@@ -277,6 +305,15 @@ impl Recorder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_requests_that_overlap_are_one_stall() {
+        let mut stalls = StallDetector::default();
+        let waits_ms = [(0, 10), (20, 60), (21, 60), (55, 70), (69, 71), (80, 91)];
+        let begun =
+            waits_ms.map(|(due, answered)| stalls.begins_stall(due * 1_000_000, answered * 1_000_000));
+        assert_eq!(begun, [false, true, false, false, false, true]);
+    }
 
     #[test]
     fn intervals_are_cut_at_seconds_from_the_start_and_at_the_end() {

@@ -312,6 +312,9 @@ pub struct Summary {
     /// How late the client itself sent its requests, compared with the schedule. Time spent waiting for a free
     /// in-flight slot is excluded. Large values mean that the client is the bottleneck. `None` in closed-loop runs.
     pub send_lag: Option<Latency>,
+    /// How often requests took over 10 ms. Those of one client thread whose waits overlap count once.
+    #[serde(default)]
+    pub stalls: u64,
     pub troubles: TroubleReport,
     pub cpu: Option<CpuReport>,
     pub log_growth: Option<LogGrowth>,
@@ -373,6 +376,7 @@ impl Summary {
             latency: Latency::of(outcome.latencies()),
             ack_latency: outcome.arrivals.is_some().then(|| Latency::of(&outcome.answers.latencies)),
             send_lag: is_open.then(|| Latency::of(&outcome.answers.send_lag)),
+            stalls: headline.stalls,
             troubles: trouble_report(
                 &outcome.troubles,
                 outcome.received.map(|got| outcome.acked.saturating_sub(got)),
@@ -426,6 +430,7 @@ impl Summary {
         if let Some(acks) = &self.ack_latency {
             lines.push(format!("  to ack    {}", row(acks)));
         }
+        lines.push(format!("stalls      {} over 10 ms   (waits that overlap count once)", self.stalls));
         if let Some(lag) = self.send_lag.as_ref().filter(|lag| lag.count > 0) {
             lines.push(format!(
                 "send lag    p50 {}   p99 {}   max {}   (this client's own lateness)",
