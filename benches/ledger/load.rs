@@ -15,6 +15,7 @@ use crate::service::{ACCOUNTS, Command, Ledger};
 const HEAD_BYTES: usize = size_of::<highwater::service::Archived<Command>>();
 
 #[derive(clap::Args)]
+#[group(skip)]
 pub struct Load {
     /// Calls in flight
     #[arg(long, default_value_t = 1)]
