@@ -1,12 +1,12 @@
 #!/usr/bin/env -S python3 -B
 """Measures Highwater beside Apache Kafka or beside another build of Highwater, in alternating runs on this machine.
 
-    benches/beside.py kafka --write         the figures of README.md and docs/; needs Maven and Java 17
-    benches/beside.py alone                 the same loads without Kafka
+    benches/beside.py kafka --omb CHECKOUT  the figures of README.md and docs/; needs Maven and Java 17
+    benches/beside.py alone                 the same sections without Kafka
     benches/beside.py aeron                 a replicated service beside Aeron Cluster; needs Maven and Java 17
     benches/beside.py queues                a share group beside Kafka; needs Maven, Java 17 and Go
     benches/beside.py epoll                 both back ends beside Kafka; needs Maven and Java 17
-    benches/beside.py path/to/highwater
+    benches/beside.py path/to/highwater     many short loads beside another build
     benches/beside.py plain                 TLS for clients (one node) and between nodes (three) beside none; needs openssl
 
 Prints one Markdown row of medians for each load. All brokers listen on loopback, and their data is deleted at the end.
@@ -28,10 +28,18 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from comparison import aeron, backends, pages, queues, table
-from comparison.brokers import JOIN_DELAY_MS, Brokers, Highwater, Kafka, fetch_kafka
-from comparison.loads import BESIDE_HIGHWATER, BESIDE_KAFKA, BESIDE_PLAIN, Load
-from comparison.rounds import Runs, connection_costs, forgiven, measure
+from comparison import aeron, backends, queues, table
+from comparison.brokers import Brokers, Highwater, fetch_kafka
+from comparison.loads import BESIDE_HIGHWATER, BESIDE_PLAIN, Load
+from comparison.page import omb, run, text
+from comparison.page.results import (
+    BASELINE,
+    KAFKA,
+    OURS,
+    PUBLISHED_SECONDS_MIN,
+    Results,
+)
+from comparison.rounds import connection_costs, forgiven, measure
 from comparison.setting import Setting, seconds_in
 from comparison.table import Row
 
@@ -39,8 +47,22 @@ ROOT = Path(__file__).resolve().parent.parent
 TARGET = ROOT / "target"
 # Published figures come from the profile `dist`.
 BUILT = TARGET / ("dist" if (TARGET / "dist").exists() else "release")
-# What one round of a load takes, all its rounds, the start of a group's brokers, and the cleaning up at the end.
-ROUND_SECONDS, LOAD_SECONDS, START_SECONDS, END_SECONDS = 7, 15, 25, 15
+# What one round of a load takes, the start of a group's brokers, and the cleaning up at the end.
+ROUND_SECONDS, START_SECONDS, END_SECONDS = 7, 25, 15
+# These comparisons consist of the sections of docs/benchmarks.md.
+WITH_SECTIONS = ("kafka", "alone")
+
+
+def duration(word: str) -> str:
+    if not seconds_in(word):
+        raise ValueError(word)
+    return word
+
+
+def rate(word: str) -> int:
+    if int(word) < 1000:
+        raise argparse.ArgumentTypeError("a rate is at least 1000 records a second")
+    return int(word)
 
 
 def parse() -> argparse.Namespace:
@@ -49,23 +71,44 @@ def parse() -> argparse.Namespace:
     add("other", help="`kafka`, `aeron`, `queues`, `epoll`, `alone`, `plain`, or the path of another highwater binary")
     add("--node", type=Path, default=BUILT / "highwater")
     add("--bench", type=Path, default=BUILT / "highwater-bench")
-    add("--ledger", type=Path, default=BUILT / "examples/ledger", help="the service for `aeron`")
+    add("--ledger", type=Path, default=BUILT / "examples/ledger", help="the service for `aeron` and the section `calls`")
     add("--dir", type=Path, default=TARGET, help="a folder on the disk to measure")
-    add("--runs", type=int, help="rounds of each load (default: 3)")
-    add("--duration", help="of a run (default: 3s, and 1s with --write); the quiet client gets at least 2s")
-    add("--minutes", type=float, help="a limit for the whole; it costs the last loads rounds (default: 16 with --write)")
-    add("--only", default="", help="a pattern for the loads, such as '1 fsync quiet'; --write keeps the others' last runs")
-    add("--write", action="store_true", help="write the figures into README.md and docs/")
+    add("--runs", type=int, help="rounds (default: 3); with 0, `kafka` only shows or writes what is saved")
+    add("--duration", type=duration, help="of a run, such as 500ms or 1m (default: 30s for `kafka` and `alone`, else 3s)")
+    add("--minutes", type=float, help="a limit for the whole; it costs the last loads rounds")
+    add("--only", default="", help=f"a pattern for the loads, such as '1 fsync quiet', or for the sections: {', '.join(run.SECTIONS)}")
+    add("--quick", action="store_true", help="one round of 3s with short warm-ups; --write then writes into target/smoke")
+    add("--smoke", action="store_true", help="like --quick, but at a tiny size")
+    add = parser.add_argument_group("for `kafka` and `alone`").add_argument
+    add("--omb", type=Path, help="a checkout of github.com/openmessaging/benchmark; without it, its sections are left out")
+    add("--rates", type=rate, nargs="+", help="the steps of `omb-ladder`, in records a second")
+    add("--bulk-rate", type=rate, default=100_000, help="records a second in `bulk` and `soak`; the disk must hold it (default: 100000)")
+    add("--soak", type=duration, help="the length of `soak` (default: 10m)")
+    add("--kafka-soak", type=duration, help="the same for Kafka (default: as --soak)")
+    add("--baseline", type=Path, help="a second highwater binary to measure")
+    add("--baseline-ledger", type=Path, help="its ledger (default: examples/ledger beside it)")
+    add("--brokers", nargs="+", choices=run.ALL, help="measure only these")
+    add("--results", type=Path, help="where runs are saved (default: target/figures.json, and figures-trial.json for runs under 30s)")
+    add("--add", action="store_true", help="add rounds to the saved ones instead of replacing those of the chosen sections")
+    add("--write", action="store_true", help="write all saved figures into README.md and docs/")
     add("--commit", help="the commit that the binaries were built from (default: HEAD)")
-    add("--smoke", action="store_true", help="try each load at a tiny size; --write then writes into target/smoke")
     options = parser.parse_args()
-    try:
-        seconds_in(options.duration or "1s")
-    except ValueError as error:
-        parser.error(str(error))
-    if options.write and options.other != "kafka" and not (options.smoke and options.other == "alone"):
+    has_sections = options.other in WITH_SECTIONS
+    options.quick |= options.smoke
+    options.runs = (1 if options.quick else 3) if options.runs is None else options.runs
+    options.duration = options.duration or ("200ms" if options.smoke else "30s" if has_sections and not options.quick else "3s")
+    if options.runs < (0 if has_sections else 1):
+        parser.error("--runs is too small")
+    if options.write and options.other != "kafka" and not (options.quick and has_sections):
         parser.error("--write is for `kafka`")
+    if not options.runs:
+        return options
+    if BASELINE in (options.brokers or ()) and not options.baseline:
+        parser.error("--brokers baseline needs --baseline")
+    if options.omb and not (options.omb / "driver-kafka").is_dir():
+        parser.error(f"{options.omb} is no checkout of the OpenMessaging Benchmark")
     others = [] if options.other in ("kafka", "aeron", "queues", "epoll", "alone", "plain") else [Path(options.other)]
+    others += [options.baseline] if options.baseline else []
     clients = {"aeron": [options.ledger], "queues": []}.get(options.other, [options.bench])
     for program in (options.node, *clients, *others):
         if not program.is_file():
@@ -74,15 +117,10 @@ def parse() -> argparse.Namespace:
 
 
 def contenders(setting: Setting, other: str, nodes: int) -> list[Brokers]:
-    if not nodes:
-        return []
     if other == "plain":
         plain = Highwater(setting, nodes, setting.node, ["security.peer_encryption=off"])
         return [Highwater(setting, nodes, setting.node, has_tls=nodes == 1), plain]
-    if other not in ("kafka", "alone"):
-        return [Highwater(setting, nodes, program) for program in (setting.node, Path(other).resolve())]
-    ours = Highwater(setting, nodes, setting.node, [f"cluster.groups.first_rebalance_delay_ms={JOIN_DELAY_MS}"])
-    return [ours, Kafka(setting, nodes, fetch_kafka(TARGET))] if other == "kafka" else [ours]
+    return [Highwater(setting, nodes, program) for program in (setting.node, Path(other).resolve())]
 
 
 def compare(setting: Setting, other: str, loads: Sequence[Load]) -> Iterator[Row]:
@@ -106,34 +144,71 @@ def compare(setting: Setting, other: str, loads: Sequence[Load]) -> Iterator[Row
                 later.remove(load)
                 if setting.seconds_left() <= 0:
                     return
-                # A round of Kafka's failover takes as long as several other loads, so it must not cost them rounds.
-                seconds = LOAD_SECONDS if load.mode == "failover" else ROUND_SECONDS
-                reserved = seconds * len(later) + START_SECONDS * len({each.nodes for each in later} - {nodes})
-                row = Row(load, *[*measure(setting, load, both, reserved), Runs()][:2])
+                reserved = ROUND_SECONDS * len(later) + START_SECONDS * len({each.nodes for each in later} - {nodes})
+                row = Row(load, *measure(setting, load, both, reserved))
                 print(row.markdown(), flush=True)
                 yield row
 
 
-def publish(setting: Setting, options: argparse.Namespace, loads: Sequence[Load]) -> list[Row]:
-    """Measures the loads and writes the pages. The pages are written even if the measuring is interrupted."""
-    root, saved = ROOT, TARGET / "figures.json"
-    for name in (pages.README, pages.PAGE):
-        pages.around(root / name)
-    if options.smoke:
-        root, saved = TARGET / "smoke", TARGET / "smoke/figures.json"
-        (root / "docs").mkdir(parents=True, exist_ok=True)
-        for name in (pages.README, pages.PAGE):
-            shutil.copyfile(ROOT / name, root / name)
-    origin = pages.origin_of(setting, ROOT, options.commit)
-    origin, earlier = pages.restore(saved, origin) if options.only else (origin, [])
-    rows = []
+def plan_of(options: argparse.Namespace, sections: Sequence[str]) -> run.Plan:
+    baseline = (options.baseline or options.node).resolve()
+    present = {OURS: True, KAFKA: options.other == "kafka", BASELINE: options.baseline}
+    soak = options.soak or (options.duration if options.quick else "10m")
+    return run.Plan(
+        sections=sections,
+        brokers=[name for name in options.brokers or run.ALL if present[name]],
+        nodes={OURS: options.node.resolve(), BASELINE: baseline},
+        ledgers={OURS: options.ledger.resolve(), BASELINE: (options.baseline_ledger or baseline.parent / "examples/ledger").resolve()},
+        soak_seconds=dict.fromkeys(run.ALL, seconds_in(soak)) | {KAFKA: seconds_in(options.kafka_soak or soak)},
+        rates=sorted(options.rates or (omb.LADDER[1:3] if options.smoke else omb.LADDER)),
+        bulk_rate=options.bulk_rate,
+        checkout=options.omb if any(name.startswith("omb") for name in sections) else None,
+        target=TARGET,
+        is_adding=options.add,
+    )
+
+
+def restore(setting: Setting, options: argparse.Namespace, file: Path) -> Results:
+    """Returns the saved results if this run can continue them. Others are set aside."""
+    origin = run.origin_of(setting, ROOT, options.commit, options.bulk_rate) if setting.rounds else None
+    with contextlib.suppress(FileNotFoundError, KeyError, TypeError, ValueError):
+        saved = Results.read(file)
+        if origin in (None, saved.origin):
+            return saved
+    if not origin or options.add:
+        raise SystemExit(f"{file} has no runs of this binary, on this machine and with these options")
+    if file.exists():
+        aside = file.rename(file.with_suffix(f".{int(time.time())}.json"))
+        print(f"The saved runs had another binary, machine or options, and are now in {aside}", file=sys.stderr)
+    return Results(origin)
+
+
+def publish(setting: Setting, options: argparse.Namespace) -> bool:
+    """Measures the sections and prints or writes the page, even after an interruption. Returns whether all were measured."""
+    chosen = [name for name in run.SECTIONS if re.search(options.only, name)]
+    plan = plan_of(options, [name for name in chosen if options.omb or not name.startswith("omb")])
+    if not plan.sections:
+        raise SystemExit(f"--only matches none of {', '.join(run.SECTIONS)}; the first three need --omb")
+    if setting.rounds and plan.sections != chosen:
+        print("Without --omb, the OpenMessaging Benchmark is left out", file=sys.stderr)
+    is_short = setting.is_trial or min(setting.seconds, *plan.soak_seconds.values()) < PUBLISHED_SECONDS_MIN
+    file = options.results or TARGET / ("figures-trial.json" if is_short else "figures.json")
+    results, root = restore(setting, options, file), ROOT
+    if options.write:
+        for name in (text.README, text.PAGE):
+            text.around(root / name)
+        if is_short or results.origin.is_trial or results.origin.seconds < PUBLISHED_SECONDS_MIN:
+            root = TARGET / "smoke"
+            print(f"These runs are too short to publish, so the pages go to {root}", file=sys.stderr)
+            (root / "docs").mkdir(parents=True, exist_ok=True)
+            for name in (text.README, text.PAGE):
+                shutil.copyfile(ROOT / name, root / name)
     try:
-        for row in compare(setting, options.other, loads):
-            rows.append(row)
-            pages.save(saved, origin, earlier + rows)
+        return not setting.rounds or run.compare(setting, plan, results, file)
     finally:
-        pages.write(root, origin, earlier + rows, pages.KAFKA if options.other == "kafka" else "")
-    return rows
+        if options.write and results.runs:
+            text.write(root, results)
+        print(text.page(results))
 
 
 def main() -> int:
@@ -141,27 +216,28 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    sets = {"kafka": BESIDE_KAFKA, "alone": BESIDE_KAFKA, "plain": BESIDE_PLAIN, "epoll": backends.LOADS}
+    sets = {"plain": BESIDE_PLAIN, "epoll": backends.LOADS}
     loads = [load for load in sets.get(options.other, BESIDE_HIGHWATER) if re.search(options.only, load.key)]
     TARGET.mkdir(exist_ok=True)
     if options.other == "aeron":
-        aeron.compare(options.node.resolve(), options.ledger.resolve(), options.dir.resolve(), options.runs or 3)
+        aeron.compare(options.node.resolve(), options.ledger.resolve(), options.dir.resolve(), options.runs)
         return 0
-    if options.other in ("kafka", "queues", "epoll"):
+    if options.runs and options.other in ("kafka", "queues", "epoll"):
         try:
             fetch_kafka(TARGET)
         except (OSError, subprocess.CalledProcessError) as error:
             raise SystemExit(f"Maven could not fetch Kafka; are Maven and Java 17 installed? {error}") from None
     began = time.monotonic()
-    minutes = options.minutes or (16 if options.write and not options.smoke else math.inf)
+    minutes = options.minutes or math.inf
     with tempfile.TemporaryDirectory(prefix="beside-", dir=options.dir) as folder:
         setting = Setting(
             node=options.node.resolve(),
             bench=options.bench.resolve(),
             folder=Path(folder).resolve(),
-            rounds=options.runs or (1 if options.smoke else 3),
-            duration=options.duration or ("200ms" if options.smoke else "1s" if options.write else "3s"),
+            rounds=options.runs,
+            duration=options.duration,
             is_smoke=options.smoke,
+            is_trial=options.quick,
             deadline=began + minutes * 60 - END_SECONDS,
         )
         if options.other == "queues":
@@ -169,9 +245,10 @@ def main() -> int:
             return 0
         if options.other == "epoll":
             return int(not backends.compare(setting, backends.contenders(setting, fetch_kafka(TARGET)), loads))
-        rows = publish(setting, options, loads) if options.write else list(compare(setting, options.other, loads))
-    other = "" if options.other == "alone" else options.other
-    print("", *table.shortfalls(rows, other, setting.rounds), sep="\n")
+        if options.other in WITH_SECTIONS:
+            return int(not publish(setting, options))
+        rows = list(compare(setting, options.other, loads))
+    print("", *table.shortfalls(rows, options.other, setting.rounds), sep="\n")
     print(f"{len(rows)} of {len(loads)} loads in {time.monotonic() - began:.0f} s")
     return int(len(rows) < len(loads) or any(row.ours.failures or row.theirs.failures for row in rows))
 

@@ -38,6 +38,11 @@ class Cluster:
             time.sleep(0.1)
         raise RunError(done.stderr)
 
+    def create_plain_topic(self, durability: str) -> None:
+        """Creates the topic `plain` with the replicas and settings of the service."""
+        settings = [f"highwater.durability={durability}", "highwater.commit=quorum", "min.insync.replicas=2"]
+        self.command("topic", "create", "plain", "--replication-factor=3", *(f"--config={setting}" for setting in settings))
+
     def load(self, *flags: str, meanwhile: Callable[[], object] | None = None) -> Figures:
         with subprocess.Popen([self.ledger, "load", self.servers, f"--size={SIZE}", *flags], stdout=subprocess.PIPE) as client:
             if meanwhile:
@@ -88,8 +93,7 @@ def compare(node: Path, ledger: Path, folder: Path, rounds: int) -> None:
     for name, durability, sync in (("in memory", "replicated", 0), ("flushed", "fsync", 1)):
         for window in (1, 64):
             with cluster(node, ledger, folder, durability) as ours:
-                settings = [f"highwater.durability={durability}", "highwater.commit=quorum", "min.insync.replicas=2"]
-                ours.command("topic", "create", "plain", "--replication-factor=3", *(f"--config={setting}" for setting in settings))
+                ours.create_plain_topic(durability)
                 pairs = [[ours.load(f"--window={window}", "--seconds=2", *more) for more in ([], ["--topic=plain"])] for _ in range(rounds)]
             key, pattern, best = ("p50_us", "p50 {:,.0f} µs", min) if window == 1 else ("per_second", "{:,.0f}/s", max)
             calls, plain = (median([pair[at] for pair in pairs], key) for at in (0, 1))

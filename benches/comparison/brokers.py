@@ -20,6 +20,9 @@ from .setting import ENVIRONMENT, RunError, Setting
 
 KAFKA_VERSION = "4.4.0"
 STARTS_MAX = 2
+COMPILER_THREADS = "CompilerThre"
+# The neighbours' clients stand for other hosts, so they leave the processor to the quiet client and the brokers.
+NICE = ("nice", "-n5")
 # Joining a group is not measured, so the brokers need not wait 3 s for further members.
 JOIN_DELAY_MS = 300
 # Bytes a second that compaction may read and write. This is the default of Highwater; Kafka has no limit by default.
@@ -45,12 +48,25 @@ def transferred_bytes(task: Path) -> float:
     return sum(map(int, re.findall(r"[rw]char: (\d+)", (task / "io").read_text())))
 
 
+def sum_of_threads(pids: Sequence[int], name: str, figure: Callable[[Path], float]) -> float:
+    total = 0.0
+    for pid in pids:
+        for task in Path(f"/proc/{pid}/task").glob("*"):
+            with contextlib.suppress(OSError):
+                total += figure(task) if name in (task / "comm").read_text() else 0
+    return total
+
+
 def fetch_kafka(target: Path) -> Path:
-    """Returns the folder of Kafka's jars, which Maven fills the first time."""
-    jars, partial = target / f"kafka-{KAFKA_VERSION}", target / "kafka-partial"
+    return fetch_jars(Path(__file__).with_name("pom.xml"), target / f"kafka-{KAFKA_VERSION}")
+
+
+def fetch_jars(pom: Path, jars: Path) -> Path:
+    """Returns the folder `jars`, which Maven fills the first time."""
+    partial = jars.with_name(f"{jars.name}-partial")
     if not jars.exists():
         shutil.rmtree(partial, ignore_errors=True)
-        command = ["mvn", "--quiet", "--batch-mode", "-f", str(Path(__file__).with_name("pom.xml"))]
+        command = ["mvn", "--quiet", "--batch-mode", "-f", str(pom)]
         command += [f"-Dkafka.version={KAFKA_VERSION}", f"-DoutputDirectory={partial}"]
         command += ["org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies"]
         subprocess.run(command, stdout=2, check=True)
@@ -91,8 +107,8 @@ class Brokers(ABC):
     def renew(self, keys: Sequence[str], is_due: bool) -> None:
         """Lets the next start use Highwater's settings `keys`. If they change, or if `is_due`, it finds no data."""
 
-    def turns(self) -> Counter[float]:
-        """Returns for each bound in seconds how many turns of the shards' loops took at most that much CPU time."""
+    def turns(self, metric: str = "highwater_turn_cpu_seconds") -> Counter[float]:
+        """Returns for each bound in seconds how many turns of the shards' loops took at most that long."""
         return Counter()
 
     def target(self) -> list[str]:
@@ -105,6 +121,9 @@ class Brokers(ABC):
     def bench(self, command: str, topic: str, durability: str = "replicated", replicas: int = 0) -> list[str]:
         words = [str(self.setting.bench), *command.split(), *self.topic(topic, durability, replicas)]
         return [*words, f"--replication={replicas or self.nodes}", "--json", "--no-files"]
+
+    def topic_command(self, *words: str, text: str | None = None) -> str:
+        return self.setting.run(*NICE, self.setting.node, "topic", *words, *self.target(), text=text)
 
     def filled(self, command: str) -> str:
         """Returns a topic with one replica that `command` has filled. Only one is kept, and none without a command."""
@@ -220,9 +239,9 @@ class Highwater(Brokers):
     def compacted_bytes(self) -> float:
         return self.counter("highwater_compaction_(?:read|written)_bytes_total")
 
-    def turns(self) -> Counter[float]:
+    def turns(self, metric: str = "highwater_turn_cpu_seconds") -> Counter[float]:
         counts: Counter[float] = Counter()
-        for labels, value in self.series("highwater_turn_cpu_seconds_bucket"):
+        for labels, value in self.series(f"{metric}_bucket"):
             counts[float(re.findall(r'le="(.*?)"', labels)[0])] += int(value)
         return counts
 
@@ -249,8 +268,9 @@ class Highwater(Brokers):
 
 
 class Kafka(Brokers):
-    def __init__(self, setting: Setting, nodes: int, jars: Path) -> None:
+    def __init__(self, setting: Setting, nodes: int, jars: Path, heap_gib: int = 1, keys: Sequence[str] = ()) -> None:
         super().__init__(setting, nodes)
+        self.heap_gib, self.keys = heap_gib, keys
         self.needs_practice = not setting.is_smoke
         self.java = ["java", "-cp", f"{jars}/*", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"]
         self.java += [f"-Djava.io.tmpdir={self.home}"]
@@ -280,37 +300,38 @@ class Kafka(Brokers):
             "log.cleaner.backoff.ms": 300,
             "log.cleaner.io.max.bytes.per.second": COMPACTION_RATE,
         }
-        file.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+        file.write_text("\n".join([*(f"{key}={value}" for key, value in settings.items()), *self.keys]))
         quick = "-XX:TieredStopAtLevel=1"
         if not data.exists():
             tool = ["kafka.tools.StorageTool", "format", "--cluster-id", "besidebesidebesidebesA", "--config", file]
             self.setting.run(*self.java, quick, *tool)
-        # The heap and the collector are those of Kafka's start script. Large regions suit batches of 1 MB.
-        flags = "-Xms1g -Xmx1g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
+        # The collector is that of Kafka's start script. Large regions suit batches of 1 MB.
+        flags = f"-Xms{self.heap_gib}g -Xmx{self.heap_gib}g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
         flags += " -XX:G1HeapRegionSize=16m -XX:-UseDynamicNumberOfCompilerThreads"
         return [*self.java, *flags.split(), quick if self.setting.is_smoke else "-XX:+AlwaysPreTouch", "kafka.Kafka", str(file)]
 
     def warm_up(self) -> None:
-        """Lets each JVM compile its hot paths, as a leader and as a follower."""
+        """Lets the JVM compile its hot paths."""
         if self.needs_practice:
-            small = f"-c {3 * self.nodes} -p {self.nodes} --warmup 0s"
-            seconds = 8 if self.nodes == 1 else 30
-            bulk = f"{BULK} -c {self.nodes} --records 100000 --warmup 0s"
-            for command in (f"e2e {small} -d 4s", bulk, f"produce {small} -d {seconds}s"):
-                self.setting.run(*self.bench(command, "warm"), seconds=seconds + 30)
+            for command in ("e2e -c 3 -d 4s", f"{BULK} --records 100000", "produce -c 3 -d 8s"):
+                self.setting.run(*self.bench(command, "warm"), "--warmup=0s")
             self.delete("warm")
             self.settle(5)
 
-    def sum_of_threads(self, name: str, figure: Callable[[Path], float]) -> float:
-        total = 0.0
-        for process in self.processes.values():
-            for task in Path(f"/proc/{process.pid}/task").glob("*"):
-                with contextlib.suppress(OSError):
-                    total += figure(task) if name in (task / "comm").read_text() else 0
-        return total
+    def clear(self) -> None:
+        """Deletes all topics but Kafka's own, and waits until their files are gone."""
+        def folders() -> list[str]:
+            return [path.name for path in self.home.glob("1/[!_]*") if path.is_dir()]
+
+        self.delete(*{name.rpartition("-")[0] for name in folders() if not name.endswith("-delete")})
+        self.history = ("", "")
+        deadline = time.monotonic() + 30
+        while folders() and time.monotonic() < deadline:
+            time.sleep(0.1)
+        self.settle()
 
     def compiler_seconds(self) -> float:
-        return self.sum_of_threads("CompilerThre", cpu_seconds)
+        return sum_of_threads([each.pid for each in self.processes.values()], COMPILER_THREADS, cpu_seconds)
 
     def compacted_bytes(self) -> float:
-        return self.sum_of_threads("kafka-log-clean", transferred_bytes)
+        return sum_of_threads([each.pid for each in self.processes.values()], "kafka-log-clean", transferred_bytes)

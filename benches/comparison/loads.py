@@ -1,13 +1,11 @@
-"""The loads of each comparison. A load is one row of its table."""
+"""The short loads that compare builds, back ends and TLS. A load is one row of its table."""
 
 from dataclasses import dataclass
 from enum import Enum, Flag, auto
 from typing import Literal
 
-Figure = Literal["rate", "p50", "p99", "p99.9", "longest"]
-ONE, QUIET, HISTORY = "One node", "A quiet client", "Reading history"
-THREE, NO_NODE = "Three nodes", "Without a network client"
-SECTIONS = (ONE, QUIET, HISTORY, THREE, NO_NODE)
+Figure = Literal["rate", "p50", "p99", "p99.9"]
+ONE, QUIET, HISTORY, THREE = "One node", "A quiet client", "Reading history", "Three nodes"
 
 
 class Way(Flag):
@@ -15,7 +13,7 @@ class Way(Flag):
 
     NONE = 0
     FRESH = auto()  # Each run gets a new topic.
-    NEW = auto()  # Each run gets a new data directory. Kafka, whose files are all new, keeps its warm JVM.
+    NEW = auto()  # Each run gets a new data directory.
     FILL = auto()  # The topic is filled before the first run.
     COLD = auto()  # The brokers' files are dropped from the page cache before each run.
     AGAIN = auto()  # The command runs once before the first run.
@@ -40,14 +38,13 @@ class Neighbour(Enum):
 
 @dataclass(frozen=True)
 class Load:
-    nodes: int  # A load with 0 nodes needs no broker.
+    nodes: int
     durability: Literal["fsync", "replicated", ""]
     name: str
     command: str  # The arguments of `highwater-bench`.
     by: Figure = "rate"
     ways: Way = Way.NONE
     records: int = 0  # A run ends after this many records, which bounds what it writes. With 0 it ends by time.
-    headline: str = ""  # The name of the row in README, if it stands there.
     history: str = ""  # The command that fills the topic that is read. Loads that follow each other share the topic.
     neighbour: Neighbour | None = None
     keys: tuple[str, ...] = ()  # Settings of Highwater's nodes.
@@ -61,21 +58,10 @@ class Load:
         return f"{self.nodes} {self.durability} {'quiet ' if self.neighbour else ''}{self.name}"
 
     @property
-    def is_compared(self) -> bool:
-        """Whether the pages show Kafka's figure.
-
-        Three JVMs on few cores mostly compile, which matters less to a failover, since that waits for a timeout.
-        The quiet client sends more single records than Kafka can flush, so its latency would be the length of the run.
-        """
-        if self.nodes == 3:
-            return self.mode == "failover"
-        return not (self.neighbour and self.durability == "fsync")
-
-    @property
     def section(self) -> str:
         if self.neighbour:
             return QUIET
-        return HISTORY if self.history else {0: NO_NODE, 1: ONE, 3: THREE}[self.nodes]
+        return HISTORY if self.history else {1: ONE, 3: THREE}[self.nodes]
 
 
 BULK = "produce --batch 1000 --in-flight 4"
@@ -94,11 +80,11 @@ def quiet(neighbour: Neighbour, nodes: int = 1, history: str = "") -> list[Load]
     ]
 
 
-def reads(what: str, history: str, consumers: int = 1, headline: str = "") -> list[Load]:
+def reads(what: str, history: str, consumers: int = 1) -> list[Load]:
     command, records = f"consume -c {consumers}", consumers * READ_RECORDS
     return [
-        Load(1, "", f"read {what} {how}", command, ways=way, records=records, headline=title, history=history)
-        for how, way, title in (("from disk", Way.COLD, headline), ("again", Way.AGAIN, ""))
+        Load(1, "", f"read {what} {how}", command, ways=way, records=records, history=history)
+        for how, way in (("from disk", Way.COLD), ("again", Way.AGAIN))
     ]
 
 
@@ -115,7 +101,7 @@ BESIDE_OTHERS = [
     *quiet(Neighbour.SCRUBBER, history=BULK),
     *reads("batches of 1 MB", BULK),
     *reads("them with 4 consumers", BULK, 4),
-    *reads("batches of 16 KB in 64 partitions", SMALL_BATCHES, headline="history in batches of 16 KB, read from disk"),
+    *reads("batches of 16 KB in 64 partitions", SMALL_BATCHES),
 ]
 ON_NEW_NODES = [
     Load(1, "fsync", "1 in flight, new directory", "produce", "p99.9", Way.NEW | Way.FRESH | Way.LONG),
@@ -125,34 +111,6 @@ ON_NEW_NODES = [
 ]
 
 # The groups run in this order. When time runs short, the last loads get fewer rounds.
-BESIDE_KAFKA = [
-    Load(0, "", "the disk alone: write and flush 4 KiB", "floor disk", "p50"),
-    Load(0, "", "loopback alone: a TCP round trip of 1 KiB", "floor tcp", "p50"),
-    Load(0, "replicated", "from a thread of the node's process", "embedded", "p50",
-         headline="in memory, from a thread of the same process"),
-    Load(3, "replicated", "1 in flight", "produce", "p50", headline="in memory on three nodes, 1 in flight"),
-    Load(3, "replicated", "64 connections", "produce -c 64"),
-    Load(3, "replicated", "end to end at 1,000/s", "e2e --rate 1k -c 16", "p50"),
-    Load(3, "replicated", "bulk, 8 connections", f"{BULK} -c 8", ways=Way.FRESH, records=300_000),
-    *CATCH_UP,
-    Load(3, "", "changes of topic settings, 16 clients", "metadata -c 16"),
-    Load(3, "replicated", "the leader of 1,000 partitions is killed", "failover", "longest",
-         headline="the leader of 1,000 partitions is killed: all are written to again after"),
-    Load(1, "fsync", "1 in flight", "produce", "p50", headline="each record on disk, 1 in flight"),
-    Load(1, "fsync", "64 connections, 8 partitions", "produce -c 64 -p 8", headline="each record on disk, 64 connections"),
-    Load(1, "fsync", "bulk", BULK, ways=Way.FRESH, records=500_000),
-    Load(1, "replicated", "bulk, 8 connections", f"{BULK} -c 8", ways=Way.FRESH, records=1_500_000,
-         headline="in memory, a burst of 1.5 GB in large batches"),
-    Load(1, "replicated", "bulk at 200,000/s", f"{BULK} --rate 200k", "p99", Way.FRESH),
-    Load(1, "replicated", "1 in flight", "produce", "p50"),
-    Load(1, "replicated", "64 connections", "produce -c 64"),
-    Load(1, "replicated", "64 connections at 20,000/s", "produce -c 64 --rate 20k", "p99"),
-    Load(1, "replicated", "end to end at 5,000/s", "e2e --rate 5k -c 16", "p50"),
-    *BESIDE_OTHERS,
-    *ON_NEW_NODES,
-    Load(1, "", "offset commits, 1,000 members in 100 groups", "groups --members 1000 --groups 100"),
-    Load(1, "replicated", "64 connections, 1,000 partitions", "produce -c 64 -p 1000"),
-]
 BESIDE_HIGHWATER = [
     Load(1, "fsync", "bulk, new folder", BULK, ways=Way.NEW),
     Load(1, "replicated", "bulk, new folder", BULK, ways=Way.NEW),

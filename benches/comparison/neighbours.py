@@ -11,12 +11,9 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
-from .brokers import COMPACTION_RATE, Brokers, Highwater
+from .brokers import COMPACTION_RATE, NICE, Brokers, Highwater
 from .loads import BULK, READ_RECORDS, Neighbour
 from .setting import RunError, Setting
-
-# The neighbours' clients stand for other hosts, so they leave the processor to the quiet client and the brokers.
-NICE = ("nice", "-n5")
 
 
 @dataclass(frozen=True)
@@ -33,9 +30,6 @@ class Scene:
     @property
     def setting(self) -> Setting:
         return self.brokers.setting
-
-    def topic_command(self, *words: str, text: str | None = None) -> str:
-        return self.setting.run(*NICE, self.setting.node, "topic", *words, *self.brokers.target(), text=text)
 
     def wait_until(self, is_done: Callable[[], bool], what: str) -> None:
         deadline = time.monotonic() + self.setting.patience(60)
@@ -106,12 +100,8 @@ def reading(scene: Scene) -> Iterator[None]:
 
 @contextlib.contextmanager
 def scrubbing(scene: Scene) -> Iterator[None]:
-    """Kafka has no scrubber. Its operators can check the same records only by reading them."""
     brokers = scene.brokers
-    if not isinstance(brokers, Highwater):
-        with reading(scene):
-            yield
-        return
+    assert isinstance(brokers, Highwater)
 
     def scrubbed() -> float:
         return brokers.counter("highwater_scrubbed_bytes_total")
@@ -136,21 +126,12 @@ def compacting(scene: Scene) -> Iterator[None]:
     """
     keys = scene.setting.scaled(int(COMPACTION_RATE * (scene.seconds + 2) / 1024 / 4))
     settings = [f"--config={each}" for each in ("segment.bytes=2097152", *scene.brokers.durability("replicated"))]
-    scene.topic_command("create", scene.topic, "--partitions=8", *settings)
+    scene.brokers.topic_command("create", scene.topic, "--partitions=8", *settings)
     records = "".join(f"{key}:{'x' * 1024}\n" for key in range(keys)) * 2
-
-    def takes_a_record() -> bool:
-        # A new Kafka refuses the first requests for a producer id.
-        with contextlib.suppress(RunError):
-            scene.topic_command("produce", scene.topic, "--key-separator=:", text="key:value\n")
-            return True
-        return False
-
-    scene.wait_until(takes_a_record, "a producer id")
-    scene.topic_command("produce", scene.topic, "--key-separator=:", text=records)
+    scene.brokers.topic_command("produce", scene.topic, "--key-separator=:", text=records)
     scene.brokers.settle()
     before = scene.brokers.compacted_bytes()
-    scene.topic_command("alter", scene.topic, "--set=cleanup.policy=compact")
+    scene.brokers.topic_command("alter", scene.topic, "--set=cleanup.policy=compact")
     scene.wait_until(lambda: scene.setting.is_smoke or scene.brokers.compacted_bytes() > before, "a compaction")
     with counting(scene, scene.brokers.compacted_bytes):
         yield
@@ -172,10 +153,10 @@ def reassign(address: str, topic: str, replicas: list[int]) -> None:
 
 @contextlib.contextmanager
 def catching_up(scene: Scene) -> Iterator[None]:
-    """A partition gets a second replica, again and again. A restart instead would measure the start of a JVM."""
+    """A partition gets a second replica, again and again."""
 
     def partition() -> dict[str, list[int]]:
-        found = json.loads(scene.topic_command("describe", scene.history, "--json"))[0]["partitions"][0]
+        found = json.loads(scene.brokers.topic_command("describe", scene.history, "--json"))[0]["partitions"][0]
         return {"in_sync": sorted(found["in_sync"]), "replicas": found["replicas"], "end": [found["end_offset"]]}
 
     def assign(*replicas: int) -> None:
@@ -195,9 +176,9 @@ def catching_up(scene: Scene) -> Iterator[None]:
 
 def come_and_go(scene: Scene) -> float:
     partitions, pause = (5, 0.05) if scene.setting.is_smoke else (500, 0.5)
-    scene.topic_command("create", scene.topic, f"--partitions={partitions}")
+    scene.brokers.topic_command("create", scene.topic, f"--partitions={partitions}")
     time.sleep(pause)
-    scene.topic_command("delete", scene.topic)
+    scene.brokers.topic_command("delete", scene.topic)
     time.sleep(pause)
     return partitions
 

@@ -20,7 +20,7 @@ from .loads import FILLED_RECORDS, Load, Neighbour, Way
 from .neighbours import Scene, beside
 from .setting import RunError, Setting
 
-# Rates are per second, and times in seconds. The keys are those of `loads.Figure`, `cpu`, `compiling`, `turn`, and a
+# Rates are per second, and times in seconds. The keys are those of `loads.Figure`, `cpu`, `turn`, and a
 # neighbour's `beside_bytes` or `beside_rate`.
 Sample = dict[str, float]
 
@@ -80,57 +80,31 @@ def sample_of(rate: float, latency: dict[str, Any]) -> Sample:
     return {"rate": rate} | {figure: latency[key] / 1e6 for figure, key in times.items() if key in latency}
 
 
-def slow_turn(before: Counter[float], after: Counter[float]) -> Sample:
-    """Returns the bound of the bucket with the 99.9th percentile of the turns between two readings."""
+def slow_turn(before: Counter[float], after: Counter[float], share: float = 0.999) -> Sample:
+    """Returns the lowest bound of a bucket that holds `share` of the turns between two readings."""
     counts = after - before
-    bounds = [bound for bound, count in counts.items() if count >= 0.999 * max(counts.values())]
+    bounds = [bound for bound, count in counts.items() if count >= share * max(counts.values())]
     return {"turn": min(bounds)} if bounds else {}
-
-
-def run_for_row(setting: Setting, command: Sequence[object], seconds: float = 40) -> Sample:
-    """Runs a command of `highwater-bench` that prints rows, and returns the first."""
-    row = json.loads(setting.run(setting.bench, *command, "--json", seconds=seconds))[0]
-    return sample_of(row["per_second"], row)
-
-
-def run_alone(setting: Setting, load: Load) -> Sample:
-    flags = [] if load.command == "floor tcp" else [f"--dir={setting.folder}"]
-    if load.mode == "floor":
-        return run_for_row(setting, [*load.command.split(), *flags, "--duration=250ms"])
-    durability = f"--topic-config=highwater.durability={load.durability}"
-    return run_for_row(setting, [load.command, *flags, *length(setting), durability])
 
 
 def run_on(brokers: Brokers, load: Load, topic: str, is_first: bool) -> Sample:
     setting = brokers.setting
     if setting.is_smoke:
-        # Batches, partitions and members shrink to a hundredth. A count of records makes a run independent of speed.
+        # Batches and partitions shrink to a hundredth. A count of records makes a run independent of speed.
         records = load.records or (20_000 if load.mode in ("produce", "e2e") else 0)
         shrunk, history = (re.sub(r"00\b", "", words) for words in (load.command, load.history))
         load = replace(load, command=shrunk, history=history, records=records)
-    words = load.command.split()
     brokers.renew(load.keys, Way.NEW in load.ways)
     brokers.start()
     history = brokers.filled(load.history)
-    if load.mode == "failover":
-        flags = ["--node=1", f"--kill={brokers.processes[1].pid}", f"--partitions={10 if setting.is_smoke else 1000}"]
-        flags += [f"--timeout={max(setting.patience(100), 0):.0f}s"]
-        sample = run_for_row(setting, [*words, *brokers.topic(topic, load.durability), *flags], seconds=100)
-        brokers.processes[1].wait(setting.patience(10))
-        return sample
-    if load.mode == "metadata":
-        return run_for_row(setting, [*words, *brokers.target(), *length(setting)])
-    if load.mode == "groups":
-        command = [str(setting.bench), *words, *brokers.target(), "-t", topic, "--json", "--no-files"]
-    else:
-        command = brokers.bench(load.command, history if load.mode == "consume" else topic, load.durability)
+    command = brokers.bench(load.command, history if load.mode == "consume" else topic, load.durability)
     if is_first and Way.FILL in load.ways:
         setting.run(*command, *length(setting, FILLED_RECORDS), "--drain=30s")
         brokers.settle()
     if is_first and load.neighbour:
         # The topic is created before a neighbour can delay that.
         setting.run(*command, "--records=1", "--warmup=0s")
-    command += [*length(setting, load.records, load.ways), *([] if load.mode == "groups" else ["--drain=30s"])]
+    command += [*length(setting, load.records, load.ways), "--drain=30s"]
     if is_first and Way.AGAIN in load.ways:
         setting.run(*command)
     if Way.COLD in load.ways:
@@ -149,21 +123,19 @@ def run_on(brokers: Brokers, load: Load, topic: str, is_first: bool) -> Sample:
     sample = sample_of(summary["throughput"]["records_per_s"], summary["latency"]) | scene.figures | turn
     if not (all(scene.figures.values()) or setting.is_smoke):
         raise RunError("the neighbour did nothing")
-    # The CPU time of `groups` is mostly that of joining, and that of a quiet client mostly its neighbour's.
-    if load.mode != "groups" and not load.neighbour and cpu > 0:
+    # The CPU time of a quiet client is mostly its neighbour's.
+    if not load.neighbour and cpu > 0:
         records = (summary["log_growth"] or summary["throughput"])["records"] or 1
-        sample |= {"cpu": max(cpu - compiling, 0) / records, "compiling": compiling / cpu}
+        sample |= {"cpu": max(cpu - compiling, 0) / records}
     return sample
 
 
 def measure(setting: Setting, load: Load, contenders: Sequence[Brokers], reserved_seconds: float) -> list[Runs]:
     """Returns the runs of each contender. No further round begins if it would use the time that later loads need."""
-    results = [Runs() for _ in contenders] or [Runs()]
+    results = [Runs() for _ in contenders]
     topics: dict[int, str] = {}
 
     def run(at: int) -> Sample:
-        if not contenders:
-            return run_alone(setting, load)
         brokers, is_first = contenders[at], at not in topics
         topic = topics.setdefault(at, next(TOPICS))
         try:
@@ -172,13 +144,11 @@ def measure(setting: Setting, load: Load, contenders: Sequence[Brokers], reserve
             if Way.FRESH in load.ways:
                 with forgiven("deleting a topic"):
                     brokers.delete(topics.pop(at))
-            # Kafka needs long to remove hundreds of partitions.
-            brokers.settle(20 if load.neighbour is Neighbour.TOPICS else 1.5)
+            brokers.settle()
 
     for at, brokers in enumerate(contenders):
-        # Loads of a fixed size and failovers take long, and spend their time in few requests. Long loads follow
-        # others with the same requests.
-        if brokers.needs_practice and not load.records and Way.LONG not in load.ways and load.mode != "failover":
+        # Loads of a fixed size take long, and spend their time in few requests.
+        if brokers.needs_practice and not load.records:
             with forgiven(f"practice of {load.key}"):
                 run(at)
     for turn in range(setting.rounds):
@@ -195,9 +165,8 @@ def measure(setting: Setting, load: Load, contenders: Sequence[Brokers], reserve
                     runs.failures += 1
         if setting.seconds_left() - (time.monotonic() - began) < reserved_seconds:
             break
-    # `metadata` and `consume` use other topics, and a failover leaves a node down.
     for at, topic in topics.items():
-        if load.mode not in ("failover", "metadata", "consume"):
+        if load.mode != "consume":
             with forgiven("deleting a topic"):
                 contenders[at].delete(topic)
     return results

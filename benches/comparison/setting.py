@@ -31,6 +31,7 @@ class Setting:
     rounds: int
     duration: str
     is_smoke: bool
+    is_trial: bool  # Warm-ups are cut short, so the figures are not for publishing.
     deadline: float  # By `time.monotonic`.
 
     @property
@@ -47,8 +48,8 @@ class Setting:
     def scaled(self, count: int) -> int:
         return count // 100 if self.is_smoke else count
 
-    def run(self, *command: object, seconds: float = 40, text: str | None = None) -> str:
-        """Returns what a command prints. `text` is its input."""
+    def run(self, *command: object, seconds: float = 40, text: str | None = None, statuses: tuple[int, ...] = (0,)) -> str:
+        """Returns what a command prints. `text` is its input, and `statuses` count as success."""
         words, timeout = [str(word) for word in command], self.patience(seconds)
         if timeout <= 0:
             raise RunError("no time was left")
@@ -60,6 +61,6 @@ class Setting:
             )
         except subprocess.TimeoutExpired:
             raise RunError(f"no result within {timeout:.0f} s: {' '.join(words)}") from None
-        if done.returncode != 0:
+        if done.returncode not in statuses:
             raise RunError(f"status {done.returncode}: {' '.join(words)}\n{(done.stderr or done.stdout)[-1500:]}")
         return done.stdout

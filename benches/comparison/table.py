@@ -2,9 +2,9 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-from .loads import NO_NODE, Load
+from .loads import Load
 from .rounds import Runs
 
 # What stands before a figure in the second line of a cell, if not its name.
@@ -38,20 +38,13 @@ class Row:
     load: Load
     ours: Runs
     theirs: Runs
-    # How many runs a figure is said to have. One that has fewer names its own number.
-    rounds: int = field(default=0, kw_only=True)
 
-    def label(self, quote: str = "`") -> str:
-        return f"{quote}{self.load.durability}{quote}, {self.load.name}" if self.load.durability else self.load.name
+    def label(self) -> str:
+        return f"`{self.load.durability}`, {self.load.name}" if self.load.durability else self.load.name
 
     def figure(self, runs: Runs) -> str:
         """Returns the figure by which the load is compared."""
         return text_of(self.load.by, runs.median(self.load.by)) or ("failed" if runs.failures else "")
-
-    def fewer(self, runs: Runs) -> str:
-        """Returns what follows a figure that has fewer runs than the others."""
-        count = len(runs.samples)
-        return f" ({count} run{'s' if count > 1 else ''})" if 0 < count < self.rounds else ""
 
     def lead(self, ours: float, theirs: float) -> float:
         return ours / theirs if self.load.by == "rate" else theirs / ours
@@ -71,9 +64,8 @@ class Row:
         return f"**{number(ratio, 2)}**{spread}"
 
     def cells(self, runs: Runs) -> list[str]:
-        first = f"**{self.figure(runs)}**{self.fewer(runs)}" if runs.samples else self.figure(runs)
-        # The rate and the percentiles of a failover say no more than its one figure.
-        others = [] if self.load.mode == "failover" else [name for name in ("rate", "p50", "p99") if name != self.load.by]
+        first = f"**{self.figure(runs)}**" if runs.samples else self.figure(runs)
+        others = [name for name in ("rate", "p50", "p99") if name != self.load.by]
         if self.load.neighbour:
             others = ["p50", "p99.9", "beside_bytes", "beside_rate"]
         details = [
@@ -85,14 +77,12 @@ class Row:
         return [prefix + first, ", ".join(details)]
 
     def markdown(self) -> str:
-        if not self.load.nodes:
-            return line(self.label(), *self.cells(self.ours))
         cells = ("<br>".join(filter(None, self.cells(runs))) for runs in (self.ours, self.theirs))
         return line(self.label(), *cells, self.ratio_text())
 
 
 def head(section: str, other: str) -> str:
-    names = ["load", "Highwater", other, "ratio"] if section != NO_NODE else ["load", "latency", "other figures"]
+    names = ["load", "Highwater", other, "ratio"]
     return f"### {section}\n\n{line(*names)}\n{'|---' * len(names)}|"
 
 
@@ -102,6 +92,6 @@ def shortfalls(rows: Sequence[Row], other: str, rounds: int) -> list[str]:
         f"- {row.load.section}, {row.label()}: {name} finished {len(runs.samples)} of {rounds} runs"
         + (f"; {runs.failures} failed." if runs.failures else " in the time allowed.")
         for row in rows
-        for name, runs in [("Highwater", row.ours), (other, row.theirs)][: 2 if other and row.load.nodes else 1]
+        for name, runs in [("Highwater", row.ours), (other, row.theirs)]
         if len(runs.samples) < rounds
     ]

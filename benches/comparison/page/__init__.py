@@ -1,0 +1,1 @@
+"""The comparison with Kafka that README.md and docs/benchmarks.md show."""
