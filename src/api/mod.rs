@@ -27,6 +27,7 @@ mod alarm;
 mod consumer;
 mod elsewhere;
 mod events;
+mod gathering;
 mod group;
 mod inbox;
 mod producer;

@@ -163,6 +163,17 @@ impl<T> Caller<T> {
         (&group.ticket, group.count - 1)
     }
 
+    /// Returns the ticket of the next group to send, if further calls can still join it.
+    pub fn open_group(&self) -> Option<&T> {
+        let next = self.groups.get(self.sent)?;
+        (next.sends == 0 && !next.is_full()).then_some(&next.ticket)
+    }
+
+    /// Returns the ticket of the oldest group, and whether it has the only call that is not answered.
+    pub fn oldest_group(&self) -> Option<(&T, bool)> {
+        self.groups.front().map(|group| (&group.ticket, group.count == 1 && self.groups.len() == 1))
+    }
+
     /// Returns the next request for the partition's leader, with a token of 44 bits for [`Self::on_response`].
     pub fn poll_request(&mut self) -> Option<(u64, Bytes)> {
         let token = |number: u32| u64::from(self.round) << 16 | u64::from(number);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crossbeam_queue::SegQueue;
 
+use crate::api::gathering::Interest;
 use crate::handle::{Result, block_on, block_on_for};
 
 /// Where a record was written.
@@ -25,11 +26,17 @@ pub(super) struct Ticket {
     /// The offset of the batch's first record, or the error. The cell is empty until the batch has completed.
     outcome: OnceLock<Result<u64>>,
     waiting: SegQueue<Waker>,
+    pub interest: Interest,
 }
 
 impl Ticket {
     pub fn new(partition: u32) -> Arc<Self> {
-        Arc::new(Self { partition, outcome: OnceLock::new(), waiting: SegQueue::new() })
+        Arc::new(Self {
+            partition,
+            outcome: OnceLock::new(),
+            waiting: SegQueue::new(),
+            interest: Interest::default(),
+        })
     }
 
     pub fn end(&self, outcome: Result<u64>) {
@@ -83,6 +90,7 @@ impl Future for Delivery {
         if let Some(outcome) = self.look() {
             return Poll::Ready(outcome);
         }
+        self.ticket.interest.on_poll();
         self.ticket.waiting.push(cx.waker().clone());
         // The batch may have ended before it knew of this waker.
         self.look().map_or(Poll::Pending, Poll::Ready)

@@ -15,6 +15,7 @@ use highwater_shards::mail::{Appended, PartitionError};
 use highwater_shards::time::Instant;
 
 use super::delivery::{Delivery, Ticket};
+use crate::api::gathering::{Gathering, Interest};
 use crate::api::record::Record;
 use crate::api::site::Identity;
 use crate::handle::{Error, Outcome};
@@ -81,6 +82,9 @@ pub(super) struct Lane {
     lingers_until: Option<Instant>,
     /// Whether a timer is set to call [`Self::on_linger_alarm`].
     has_alarm: bool,
+    gathering: Gathering,
+    /// Whether a timer is set for the end of the gathering.
+    pub has_gathering_alarm: bool,
     identity: Option<Identity>,
     sequence: u32,
     /// The first error since the last call to `take_error`.
@@ -98,6 +102,8 @@ impl Lane {
             is_sent: false,
             lingers_until: None,
             has_alarm: false,
+            gathering: Gathering::default(),
+            has_gathering_alarm: false,
             identity: None,
             sequence: 0,
             failed: None,
@@ -134,6 +140,12 @@ impl Lane {
         self.flight.is_none() && self.filling.len() > usize::from(self.lingers_until.is_some())
     }
 
+    /// If the next batch should wait for further records, returns until when, and who waits for it.
+    pub fn gathers(&self, now: Instant) -> Option<(Instant, &Interest)> {
+        let until = self.gathering.holds_until(now).filter(|_| self.can_send() && self.filling.len() == 1)?;
+        Some((until, &self.filling[0].ticket.interest))
+    }
+
     /// Delays sending the newest batch until the given time. Returns `true` if no linger timer is running yet, so the
     /// caller must start one.
     pub fn linger(&mut self, until: Instant) -> bool {
@@ -150,7 +162,7 @@ impl Lane {
 
     /// Cancels the linger delay of the newest batch. Returns `false` if there was no delay to cancel.
     pub fn end_linger(&mut self) -> bool {
-        self.lingers_until.take().is_some()
+        self.gathering.end() | self.lingers_until.take().is_some()
     }
 
     pub fn is_idle(&self) -> bool {
@@ -172,6 +184,7 @@ impl Lane {
                 epoch,
                 base_sequence: Sequence(self.sequence),
             });
+            self.gathering.on_sent(now);
             let records = writer.records();
             let bytes = writer.finish_with(self.terms.codec, producer);
             self.flight = Some(Flight {
@@ -194,6 +207,8 @@ impl Lane {
         match answer {
             Ok(appended) => {
                 self.sequence = self.sequence.wrapping_add(flight.records) & i32::MAX as u32;
+                let was_alone = flight.records == 1 && self.filling.is_empty();
+                self.gathering.on_answered(now, &flight.ticket.interest, was_alone);
                 flight.ticket.end(Ok(appended.base_offset.0));
                 Next::Done(room)
             }

@@ -25,6 +25,7 @@ use highwater_shards::batch::HEADER_BYTES;
 use highwater_shards::ids::Revision;
 use highwater_shards::mail::{Acks, Answer, Op, PartitionError, Token};
 use highwater_shards::reactor::clock;
+use highwater_shards::time::Instant;
 
 pub use delivery::{Delivery, Placed};
 
@@ -404,6 +405,29 @@ impl Shared {
         });
     }
 
+    /// Whether the lane's next batch waits for further records. It is then sent when it is polled, or by a timer.
+    fn holds(&self, lane: &mut Lane, index: usize, now: Instant) -> bool {
+        let Some((until, interest)) = lane.gathers(now) else { return false };
+        let resume = |is_alarm: bool| {
+            let this = self.this.clone();
+            move || {
+                let Some(this) = this.upgrade() else { return };
+                this.with(|core| {
+                    core.lanes[index].has_gathering_alarm &= !is_alarm;
+                    if core.lanes[index].can_send() {
+                        core.todo.push(index);
+                        core.work(&this);
+                    }
+                });
+            }
+        };
+        let is_held = interest.hold(resume(false));
+        if is_held && !std::mem::replace(&mut lane.has_gathering_alarm, true) {
+            self.site.alarm().after(until - now, resume(true));
+        }
+        is_held
+    }
+
     /// Sets the linger timer of partition `index`. The timer fires after `time` and sends the waiting batch. If that
     /// batch was already sent and a newer one is waiting, the timer is set again for the newer batch.
     fn set_linger_alarm(&self, time: Duration, index: usize) {
@@ -497,11 +521,9 @@ impl Core {
 
     /// Ends the linger time of all batches, then sends the batches that are ready (see [`Self::work`]).
     fn send_all(&mut self, shared: &Shared) {
-        if !shared.linger.is_zero() {
-            for (index, lane) in self.lanes.iter_mut().enumerate() {
-                if lane.end_linger() && lane.can_send() {
-                    self.todo.push(index);
-                }
+        for (index, lane) in self.lanes.iter_mut().enumerate() {
+            if lane.end_linger() && lane.can_send() {
+                self.todo.push(index);
             }
         }
         self.work(shared);
@@ -519,6 +541,9 @@ impl Core {
                 continue;
             }
             let now = clock::now();
+            if shared.holds(&mut self.lanes[index], index, now) {
+                continue;
+            }
             let Some(records) = self.lanes[index].next(now, self.identity) else { continue };
             let op =
                 Op::Append { acks: shared.acks, deadline: now + APPEND_MAX.min(self.terms.timeout), records };

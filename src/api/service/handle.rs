@@ -28,6 +28,7 @@ use highwater_shards::reactor::outside::Answers;
 use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
 
+use crate::api::gathering::{Gathering, Interest};
 use crate::api::roads::Roads;
 use crate::api::site::Site;
 use crate::entropy::entropy;
@@ -50,6 +51,7 @@ thread_local!(static BUFFER: RefCell<AlignedVec> = RefCell::default());
 struct Ticket {
     answers: OnceLock<Result<Answered>>,
     waiting: SegQueue<std::task::Waker>,
+    interest: Interest,
 }
 
 /// The items of a response, and where each begins.
@@ -122,6 +124,7 @@ impl<T: Reply> Future for Answering<T> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T>> {
         let again = || {
+            self.ticket.interest.on_poll();
             self.ticket.waiting.push(cx.waker().clone());
             fence(Ordering::SeqCst);
             self.look()
@@ -225,6 +228,7 @@ struct State {
     /// Whether this node's replica has turned a stale query away.
     needs_leader: bool,
     alarm: Option<Instant>,
+    gathering: Gathering,
 }
 
 /// Takes the responses, without keeping the lanes alive.
@@ -251,7 +255,13 @@ impl Lanes {
         let nonce = entropy().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
         let lane = |mode| {
             let caller = Caller::new(mode, u64::from_ne_bytes(nonce), timeout);
-            let state = Mutex::new(State { caller, node: None, needs_leader: false, alarm: None });
+            let state = Mutex::new(State {
+                caller,
+                node: None,
+                needs_leader: false,
+                alarm: None,
+                gathering: Gathering::default(),
+            });
             Lane { state, responses: SegQueue::new() }
         };
         Ok(Arc::new_cyclic(|this: &Weak<Self>| Self {
@@ -336,7 +346,11 @@ impl Lanes {
             if state.needs_leader {
                 self.site.doubt_metadata();
             }
-            state.caller.on_response(now, token, response);
+            let State { caller, gathering, .. } = &mut *state;
+            if let (Response::Done, Some((ticket, is_alone))) = (&response.0, caller.oldest_group()) {
+                gathering.on_answered(now, &ticket.interest, is_alone);
+            }
+            caller.on_response(now, token, response);
         }
         let mut ended = self.has_ended.load(Ordering::SeqCst).then(Error::stopped);
         if ended.is_none() && !state.caller.is_idle() {
@@ -346,12 +360,13 @@ impl Lanes {
             state.caller.fail_all(Why::Stopped, "");
         }
         let groups: Vec<_> = std::iter::from_fn(|| state.caller.poll_ended()).collect();
-        let due = state.caller.poll_timeout().map(|due| due.min(now + LOOK_EVERY));
+        let held_until = state.caller.open_group().and(state.gathering.holds_until(now));
+        let due = state.caller.poll_timeout().map(|due| due.min(held_until.unwrap_or(now + LOOK_EVERY)));
         if let Some(due) = due.filter(|due| state.alarm.is_none_or(|alarm| *due < alarm)) {
             state.alarm = Some(due);
             let this = self.this.clone();
             self.site.alarm().after(due.since(now), move || {
-                this.upgrade().into_iter().for_each(|this| this.on_alarm(index, due))
+                this.upgrade().into_iter().for_each(|this| this.resume(index, Some(due)))
             });
         }
         drop(state);
@@ -379,7 +394,10 @@ impl Lanes {
         if state.caller.silent_since().is_some_and(|since| since + SUSPICIOUS < now) {
             self.site.doubt_metadata();
         }
-        while let Some((token, request)) = state.caller.poll_request() {
+        while !self.holds(index, state, now)
+            && let Some((token, request)) = state.caller.poll_request()
+        {
+            state.gathering.on_sent(now);
             let sent = Token((index as u64) << LANE_SHIFT | token);
             if !node.is_some_and(|node| {
                 self.roads.submit_to(topic, &image, node, partition, sent, Op::Call(request))
@@ -395,9 +413,18 @@ impl Lanes {
         Ok(())
     }
 
-    fn on_alarm(&self, index: usize, due: Instant) {
+    /// Whether the next group waits for further calls.
+    fn holds(&self, index: usize, state: &State, now: Instant) -> bool {
+        state.gathering.holds_until(now).and(state.caller.open_group()).is_some_and(|ticket| {
+            let this = self.this.clone();
+            ticket.interest.hold(move || this.upgrade().into_iter().for_each(|this| this.resume(index, None)))
+        })
+    }
+
+    /// Goes on with a lane, for the alarm that was `due` or for a caller that waits.
+    fn resume(&self, index: usize, due: Option<Instant>) {
         let mut state = self.lanes[index].state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.alarm.take_if(|alarm| *alarm == due);
+        state.alarm.take_if(|alarm| Some(*alarm) == due);
         self.work(index, state);
         self.catch_up(index);
     }
