@@ -9,8 +9,8 @@
 //! reads from the socket directly into that buffer, and hands it back. This avoids a second copy.
 //!
 //! A frame's buffer grows with the bytes received, not with the length that the sender announced. Its capacity is at
-//! most 64 KiB or four times the bytes received, whichever is more. So a client that announces 100 MiB and sends little
-//! takes up little memory.
+//! most 64 KiB or four times the bytes received, whichever is more. The previous frame's bytes count too, so a stream of large
+//! frames is never copied to grow. A client that announces 100 MiB and sends little takes up little memory.
 
 use bytes::Bytes;
 
@@ -70,6 +70,8 @@ pub struct Body {
     /// The bytes received so far. The I/O driver reads further bytes directly into this vector's spare capacity.
     pub bytes: Vec<u8>,
     len: usize,
+    /// The length of the connection's previous frame.
+    previous_len: usize,
 }
 
 impl Body {
@@ -82,7 +84,7 @@ impl Body {
     ///
     /// The sizes are fractions of the frame's length, so the buffers that it outgrows add up to a third of it at most.
     fn grow(&mut self) {
-        let allowed = (self.bytes.len() * GROWTH).max(STEP);
+        let allowed = (self.bytes.len().max(self.previous_len) * GROWTH).max(STEP);
         let mut room = self.len;
         while room > allowed {
             room = room.div_ceil(GROWTH);
@@ -160,12 +162,13 @@ fn cut_run<'a>(input: &'a [u8], frame_bytes_max: u32, each: &mut impl FnMut(Byte
 pub struct FrameAssembler {
     frame_bytes_max: u32,
     state: State,
+    last_len: usize,
 }
 
 impl FrameAssembler {
     /// Creates an assembler that accepts frames of up to `frame_bytes_max` bytes, not counting the length field.
     pub fn new(frame_bytes_max: u32) -> Self {
-        Self { frame_bytes_max, state: BETWEEN }
+        Self { frame_bytes_max, state: BETWEEN, last_len: 0 }
     }
 
     /// Changes the maximum frame length. A frame whose length field has already arrived is not affected.
@@ -175,7 +178,7 @@ impl FrameAssembler {
 
     /// Returns an assembler that passes bytes through as they arrive, for protocols with different framing or none.
     pub fn raw() -> Self {
-        Self { frame_bytes_max: u32::MAX, state: State::Raw }
+        Self { frame_bytes_max: u32::MAX, state: State::Raw, last_len: 0 }
     }
 
     /// Splits the received bytes into frames, and calls `each` with every complete frame, without its length field.
@@ -203,13 +206,14 @@ impl FrameAssembler {
                         return Ok(());
                     }
                     let body_len = frame_len(i32::from_be_bytes(*bytes), self.frame_bytes_max)?;
+                    let previous_len = std::mem::replace(&mut self.last_len, body_len);
                     if input.len() >= body_len {
                         let (frame, rest) = input.split_at(body_len);
                         self.state = BETWEEN;
                         input = rest;
                         each(Bytes::copy_from_slice(frame));
                     } else {
-                        self.state = State::Body(Body { bytes: Vec::new(), len: body_len });
+                        self.state = State::Body(Body { bytes: Vec::new(), len: body_len, previous_len });
                     }
                 }
                 State::Body(body) => {
@@ -407,7 +411,7 @@ mod tests {
 
     #[test]
     fn the_buffers_that_a_frame_outgrows_add_up_to_a_third_of_it() {
-        let mut body = Body { bytes: Vec::new(), len: 5 << 20 };
+        let mut body = Body { bytes: Vec::new(), len: 5 << 20, previous_len: 0 };
         let mut allocated = 0;
         while body.missing() > 0 {
             body.grow();
@@ -430,6 +434,18 @@ mod tests {
             assert!(body.bytes.capacity() <= (came * GROWTH).max(STEP), "{}", body.bytes.capacity());
             assert!(body.bytes.capacity() > came);
             assert_eq!(a.put_body(body), None);
+        }
+    }
+
+    #[test]
+    fn a_large_frame_gets_its_whole_buffer_after_another_large_one() {
+        let (mut frames, len) = (FrameAssembler::new(u32::MAX), 16 * STEP);
+        for (announced, room) in [(len, STEP), (len, len), (16 * len, 4 * len)] {
+            frames.feed(&(announced as u32).to_be_bytes(), |_| unreachable!()).unwrap();
+            let mut body = frames.take_body().unwrap();
+            assert_eq!(body.bytes.capacity(), room);
+            body.bytes.resize(announced, 0);
+            assert!(frames.put_body(body).is_some());
         }
     }
 }

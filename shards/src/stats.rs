@@ -96,6 +96,15 @@ pub struct StallStats {
     pub by_cause: Vec<(crate::observation::StallCause, u64)>,
     /// Page faults of the shard's thread.
     pub page_faults: u64,
+    /// How long the journal's writes took without their flushes, in nanoseconds.
+    pub journal_writes: Option<Histogram<u64>>,
+    /// How long answers to producers were held, in nanoseconds, by reason: `backlog`, `journal_file` or `disk_full`.
+    pub held_answers: std::collections::BTreeMap<&'static str, Histogram<u64>>,
+}
+
+/// Returns a histogram of nanoseconds, from a microsecond to a minute.
+pub(crate) fn durations() -> Histogram<u64> {
+    Histogram::new_with_bounds(1000, 60_000_000_000, 2).expect("the bounds are sound")
 }
 
 /// Largest number of partitions in [`ShardStats::partitions`].

@@ -20,9 +20,11 @@ const BLOCK_REST_MIN: usize = 64 * 1024;
 /// Maximum number of full blocks that are kept for reuse. Reuse avoids the page faults of a fresh allocation, which
 /// cost more than copying the batches into the block.
 const USED_MAX: usize = 1024;
-/// Target number of memory blocks that are kept for reuse. Surplus blocks are freed gradually, one for each block that
-/// fills up.
-const FREE_MAX: usize = 32;
+/// A pool of up to this many blocks never shrinks.
+const KEPT_MIN: usize = 32;
+/// A larger pool keeps `1 / SPARE_SHARE` of its blocks free for the next burst. Further free blocks go gradually, one
+/// for each block that fills up.
+const SPARE_SHARE: usize = 8;
 /// Maximum number of blocks that a search of the reuse pool checks, oldest first. If only the oldest block were
 /// checked, a slow reader could prevent all reuse by holding that block.
 const ASKED_MAX: usize = 4;
@@ -71,7 +73,9 @@ impl Blocks {
             BLOCK_BYTES => self.take_free(),
             _ => None,
         };
-        if self.used.len() > FREE_MAX {
+        // Blocks become free oldest first.
+        let beyond_spares = self.used.len() / SPARE_SHARE;
+        if self.used.len() > KEPT_MIN && self.used[beyond_spares].try_reclaim(BLOCK_BYTES + SECTOR) {
             drop(self.take_free());
         }
         let next = next.get_or_insert_with(|| BytesMut::with_capacity(bytes + SECTOR));

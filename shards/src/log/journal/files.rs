@@ -180,7 +180,7 @@ impl Files {
     /// can fill a file faster than a busy disk creates the next.
     pub fn ahead(&self) -> u64 {
         // A failed attempt is repeated even if adoption has ended since.
-        if self.is_adopting || self.cannot_be_made() { 2 } else { 1 }
+        if self.is_adopting || self.cannot_be_made() { 3 } else { 1 }
     }
 
     pub fn mark_adopted(&mut self, file: FileNo) {

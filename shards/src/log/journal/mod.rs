@@ -307,6 +307,10 @@ impl Journal {
         self.writer.as_ref().map_or_else(JournalStats::default, |writer| writer.stats())
     }
 
+    pub(crate) fn waits_for_file(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.waits_for_file())
+    }
+
     /// Whether the caller should slow down producers because the journal's writes lag behind. The possible causes are:
     /// - Too many bytes are unflushed.
     /// - The disk is full.

@@ -807,6 +807,7 @@ impl Writer {
     }
 
     pub fn over_backlog(&self) -> bool {
+        // A file that is not made yet may find the disk full, and then its records could never be flushed.
         self.over_backlog || self.room_at.is_some() || self.waits_for_file()
     }
 
@@ -824,7 +825,7 @@ impl Writer {
     }
 
     /// Whether an unwritten chunk is waiting for its journal file to be created.
-    fn waits_for_file(&self) -> bool {
+    pub fn waits_for_file(&self) -> bool {
         let unwritten = self.chunks.get(self.issued).map(|chunk| chunk.file);
         let first = unwritten.or_else(|| self.open.as_ref().map(|open| open.at.file));
         // Chunks lie in consecutive files, and the newest one in that of `next`.

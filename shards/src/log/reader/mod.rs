@@ -510,7 +510,7 @@ impl Reader {
     fn size_reads(&mut self, now: Instant) {
         let alone = self.config.read_bytes;
         let beside_writes = self.config.read_bytes_beside_writes.min(alone);
-        self.known.read_bytes = if self.pace.is_writing(now) { beside_writes } else { alone };
+        self.known.read_bytes = if self.pace.is_paced(now) { beside_writes } else { alone };
     }
 
     fn begin(&mut self, mut job: Job) {
@@ -760,6 +760,11 @@ impl Reader {
     pub fn on_write(&mut self, now: Instant) {
         self.pace.on_write(now);
         self.size_reads(now);
+    }
+
+    /// Records that the journal has taken a batch of this many bytes.
+    pub(super) fn on_appended(&mut self, bytes: usize) {
+        self.pace.earn(bytes);
     }
 
     /// Tells the reader that a disk operation other than a read has finished.

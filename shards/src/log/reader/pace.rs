@@ -15,6 +15,9 @@
 //!
 //! A read that was faster than [`CACHED_BYTES_PER_NS`] came from the page cache. No pause follows it.
 //!
+//! A reader that has fallen behind must outrun the producers. So each byte that the journal writes earns *credit* for
+//! [`CREDIT_FACTOR`] bytes of bulk reads that are not paced.
+//!
 //! While there are no writes, bulk reads are not paced. Only the limits in `ReaderConfig` apply then.
 
 use std::time::Duration;
@@ -31,9 +34,16 @@ const PAUSE_FACTOR: u32 = 2;
 const FASTEST_FADES: u32 = 64;
 /// The rate of a single read that only the page cache reaches, or a disk that needs no pauses.
 const CACHED_BYTES_PER_NS: u64 = 2;
+/// What it takes to hand a read to another thread, and to get it back.
+const THREAD_TRIP: Duration = Duration::from_micros(50);
+const CREDIT_FACTOR: usize = 4;
+/// Credit is used from this amount on, which pays for one read.
+const CREDIT_MIN: usize = 1024 * 1024;
+const CREDIT_MAX: usize = 64 * 1024 * 1024;
 
 #[derive(Debug)]
 pub(super) struct Pace {
+    credit_bytes: usize,
     /// Longest pause that is enforced between two large, non-urgent disk reads.
     pause_max: Duration,
     /// Number of disk operations in flight that are not reads: writes, flushes and changes of file names.
@@ -55,6 +65,7 @@ pub(super) struct Pace {
 impl Pace {
     pub fn new(pause_max: Duration) -> Self {
         Self {
+            credit_bytes: 0,
             pause_max,
             writes: 0,
             written_at: None,
@@ -71,6 +82,14 @@ impl Pace {
         self.written_at = Some(now);
     }
 
+    pub fn earn(&mut self, written_bytes: usize) {
+        self.credit_bytes = CREDIT_MAX.min(self.credit_bytes + CREDIT_FACTOR * written_bytes);
+    }
+
+    pub fn is_paced(&self, now: Instant) -> bool {
+        self.is_writing(now) && self.credit_bytes < CREDIT_MIN
+    }
+
     pub fn on_written(&mut self, now: Instant) {
         assert!(self.writes > 0, "a write ends once");
         self.writes -= 1;
@@ -82,7 +101,7 @@ impl Pace {
     }
 
     pub fn may_read(&self, now: Instant) -> bool {
-        !self.is_writing(now) || (self.reads == 0 && now >= self.ready_at)
+        !self.is_paced(now) || (self.reads == 0 && now >= self.ready_at)
     }
 
     pub fn on_read(&mut self, now: Instant) {
@@ -93,8 +112,9 @@ impl Pace {
     pub fn on_read_done(&mut self, now: Instant, bytes: usize) {
         assert!(self.reads > 0, "a read ends once");
         self.reads -= 1;
+        self.credit_bytes = self.credit_bytes.saturating_sub(bytes);
         let took = now.since(self.began_at);
-        if took < Duration::from_nanos(bytes as u64 / CACHED_BYTES_PER_NS) {
+        if took < THREAD_TRIP + Duration::from_nanos(bytes as u64 / CACHED_BYTES_PER_NS) {
             return;
         }
         let fading = self.fastest + self.fastest / FASTEST_FADES;
@@ -113,7 +133,7 @@ impl Pace {
         [after_writes, after_pause].into_iter().flatten().filter(|&at| at > now).min()
     }
 
-    pub fn is_writing(&self, now: Instant) -> bool {
+    fn is_writing(&self, now: Instant) -> bool {
         self.writes > 0 || self.written_at.is_some_and(|at| now < at + WRITES_GO_ON)
     }
 }
@@ -204,9 +224,9 @@ mod tests {
         assert_eq!(pace.due(us(1_000_000)), Some(us(1_000_000) + PAUSE_MAX));
         pace.note_behind(true);
         pace.on_read(us(2_000_000));
-        pace.on_read_done(us(2_000_100), BYTES);
-        check_due(&pace, us(2_000_100));
-        assert_eq!(pace.due(us(2_000_100)), Some(us(2_000_100) + PAUSE_MAX));
+        pace.on_read_done(us(2_000_200), BYTES);
+        check_due(&pace, us(2_000_200));
+        assert_eq!(pace.due(us(2_000_200)), Some(us(2_000_200) + PAUSE_MAX));
     }
 
     #[test]
@@ -227,5 +247,22 @@ mod tests {
             pace.on_read_done(us(8_000), BYTES);
         }
         check_due(&pace, us(8_000));
+    }
+
+    #[test]
+    fn a_reader_may_outrun_the_producers_however_slow_the_disk_is() {
+        const MIB: usize = 1 << 20;
+        let (mut pace, mut now) = (Pace::new(Duration::from_millis(50)), Instant::ZERO);
+        pace.on_write(now);
+        pace.note_behind(true);
+        pace.earn(2 * MIB);
+        let mut reads = 0;
+        while pace.may_read(now) && reads < 100 {
+            pace.on_read(now);
+            now = now + Duration::from_millis(20);
+            pace.on_read_done(now, MIB);
+            reads += 1;
+        }
+        assert_eq!(reads, 2 * CREDIT_FACTOR);
     }
 }

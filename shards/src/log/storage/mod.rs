@@ -382,6 +382,7 @@ impl Storage {
             bytes: placed.bytes,
         };
         self.adoptions.on_appended(slot, batch.lsn, len);
+        self.reader.on_appended(len as usize);
         self.loan.iter_mut().for_each(|loan| loan.on_appended(now, len));
         self.keep(slot, batch);
         Ok(placed.marker)
@@ -610,6 +611,15 @@ impl Storage {
     /// caller should delay their acknowledgements until [`StorageEvent::BacklogCleared`] arrives.
     pub fn over_backlog(&self) -> bool {
         self.journal.as_ref().is_some_and(|journal| journal.over_backlog())
+    }
+
+    /// Names the cause of [`Self::over_backlog`], for metrics.
+    pub(crate) fn backlog_reason(&self) -> &'static str {
+        match &self.journal {
+            _ if self.lacks_space() => "disk_full",
+            Some(journal) if journal.waits_for_file() => "journal_file",
+            _ => "backlog",
+        }
     }
 
     /// Returns the journal's statistics, including the size of the recent batches kept in memory.

@@ -33,6 +33,8 @@ pub(super) struct Held {
     answer: Answer,
     /// The journal position that must be flushed for the appended records to be durable.
     marker: Marker,
+    since: Instant,
+    reason: &'static str,
     deadline: Instant,
 }
 
@@ -194,7 +196,8 @@ impl Replicas {
         if !is_flushed && self.must_slow(flow) {
             let marker = self.storage.last_marker();
             self.timers.set_at_latest(Timer::Held, deadline);
-            self.held.push_back(Held { to, answer, marker, deadline });
+            let reason = self.storage.backlog_reason();
+            self.held.push_back(Held { to, answer, marker, since: self.now, reason, deadline });
             self.held_flows.insert(flow, marker);
         } else {
             self.answer(to, answer);
@@ -213,12 +216,18 @@ impl Replicas {
         self.storage.over_backlog() && !self.is_modest(Flow::Replicated(self.partitions[slot].id))
     }
 
+    fn answer_held(&mut self, held: Held) {
+        let times = self.stats.stalls.held_answers.entry(held.reason).or_insert_with(crate::stats::durations);
+        times.saturating_record((self.now - held.since).as_nanos() as u64);
+        self.answer(held.to, held.answer);
+    }
+
     /// Sends the delayed append responses once the disk has caught up.
     pub fn release_held(&mut self) {
         self.timers.cancel(Timer::Held);
         self.held_flows.clear();
         while let Some(held) = self.held.pop_front() {
-            self.answer(held.to, held.answer);
+            self.answer_held(held);
         }
     }
 
@@ -231,7 +240,7 @@ impl Replicas {
         while self.held.front().is_some_and(|held| held.marker <= upto)
             && let Some(held) = self.held.pop_front()
         {
-            self.answer(held.to, held.answer);
+            self.answer_held(held);
         }
     }
 
@@ -244,7 +253,7 @@ impl Replicas {
             self.timers.set(Timer::Held, due);
         }
         for held in expired {
-            self.answer(held.to, Answer::Appended(Err(PartitionError::TimedOut)));
+            self.answer_held(Held { answer: Answer::Appended(Err(PartitionError::TimedOut)), ..held });
         }
     }
 

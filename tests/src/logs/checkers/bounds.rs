@@ -36,8 +36,8 @@ pub fn check(config: &StorageConfig, stats: &StorageStats, phase: Phase) -> Verd
 /// Checks that the journal's size on disk, `bytes`, is within its limit.
 /// The limit can change at each restart, so `most` is the largest limit configured so far.
 pub fn check_journal(config: &StorageConfig, most: u64, bytes: u64) -> Verdict {
-    // Two of the files beyond the spares may be ready ahead.
-    let spare = file_bytes(config) * (config.journal.spare_files_max as u64 + 5);
+    // Three of the files beyond the spares may be ready ahead.
+    let spare = file_bytes(config) * (config.journal.spare_files_max as u64 + 6);
     if bytes > most + spare {
         return Err(broken(
             NAME,
