@@ -152,6 +152,7 @@ const UNSAFE_FILES: [&str; 21] = [
     "shards/src/reactor/uring/files/file_job.rs",
     "shards/src/reactor/uring/files/mod.rs",
     "shards/src/reactor/uring/files/prepare.rs",
+    "shards/src/reactor/uring/files/removal.rs",
     "shards/src/reactor/uring/conn.rs",
     "shards/src/reactor/uring/post.rs",
     "shards/src/reactor/uring/ring/epoll.rs",

@@ -21,7 +21,7 @@ pub enum Feature {
     Fallocate,
     /// A second name for a file.
     HardLinks,
-    /// Writes that io_uring attempts without a worker thread. If refused, they fail with `ENOMEM`.
+    /// Writes that io_uring attempts without a worker thread. If refused, all go to a worker.
     InlineWrites,
     /// All that io_uring has gained since Linux 5.15.
     NewRing,

@@ -584,6 +584,20 @@ fn stalls(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
     for (shard, stats) in up {
         out.sample(name, &[("shard", shard)], stats.stalls.page_faults);
     }
+    let name = "highwater_journal_write_seconds";
+    out.family(name, Kind::Histogram, "How long a write to the journal took, without its flush.");
+    for (shard, stats) in up {
+        if let Some(recorded) = &stats.stalls.journal_writes {
+            out.latencies(name, &[("shard", shard)], recorded, 1);
+        }
+    }
+    let name = "highwater_answer_held_seconds";
+    out.family(name, Kind::Histogram, "How long a producer's answer was held to slow it down, by reason.");
+    for (shard, stats) in up {
+        for (reason, recorded) in &stats.stalls.held_answers {
+            out.latencies(name, &[("shard", shard), ("reason", reason)], recorded, 1);
+        }
+    }
 }
 
 fn partitions(out: &mut Exposition, snapshot: &Snapshot) {

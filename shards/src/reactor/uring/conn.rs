@@ -18,7 +18,7 @@ use std::os::fd::{AsFd as _, AsRawFd, OwnedFd};
 use bytes::Bytes;
 
 use super::intake::Intake;
-use super::ring::{Kind, Operation, Ring, SLOT_BITS, SocketCall, Tag};
+use super::ring::{Kind, Operation, Ring, SLOT_BITS, SocketCall, Tag, share_of_turn};
 use super::send::SendQueue;
 use super::tls::Layer;
 use crate::frame::{Body, FrameAssembler, FrameError};
@@ -308,7 +308,9 @@ impl Conn {
             let mut body = self.frames.take_body().expect("bytes are missing of a body");
             let missing = body.missing();
             let room = body.bytes.spare_capacity_mut();
-            let len = u32::try_from(room.len().min(missing)).expect("a frame is below 4 GiB");
+            let len = room.len().min(missing).min(share_of_turn(ring.recv_bytes));
+            ring.recv_bytes += len;
+            let len = u32::try_from(len).expect("a frame is below 4 GiB");
             let call = SocketCall::Recv { into: room.as_mut_ptr().cast(), len };
             self.recv = Recv::Bulk(body);
             call

@@ -47,6 +47,8 @@ use crate::time::Instant;
 
 /// The longest time that an exiting shard waits for its operations in flight to complete.
 const TEARDOWN_MAX: Duration = Duration::from_secs(5);
+/// An exiting shard no longer hears its doorbell, so it looks this often for the results of its threads.
+const TEARDOWN_POLL: Duration = Duration::from_millis(1);
 
 /// Maximum number of rounds per event loop iteration. In each round, the state machine receives the new events and its
 /// outputs are carried out. Most sends complete immediately, so a second round lets the state machine see their
@@ -417,7 +419,8 @@ impl<M: Machine> Driver<M> {
                 if let ToControl::Stats { stats, .. } = &mut message {
                     stats.driver = self.stats();
                     stats.turn_times = Some(self.turns.times.clone());
-                    stats.stalls = self.turns.stalls.stats();
+                    self.turns.stalls.report(&mut stats.stalls);
+                    stats.stalls.journal_writes = Some(self.files.write_times.clone());
                 }
                 if let ToControl::Handoff(Report::Load(load)) = &mut message {
                     load.busy = self.busy_time();
@@ -531,7 +534,7 @@ impl<M: Machine> Driver<M> {
                 return done;
             }
             if self.completions.is_empty() {
-                self.ring.enter(Wait::AtMost(self.post.retry().unwrap_or(deadline - now)));
+                self.ring.enter(Wait::AtMost(self.post.retry().unwrap_or(TEARDOWN_POLL)));
             }
             self.reap(now);
         }

@@ -14,7 +14,7 @@
 //! 512 pipelined 1 KiB responses, merging cuts the cost of each from 0.49 us to 0.32 us (`examples/echo.rs`).
 //!
 //! The kernel copies a send on this core, and nothing else runs meanwhile. So much is sent in pieces, one in each
-//! iteration, and the connections share [`TURN_BYTES`].
+//! iteration, and the connections share a budget ([`share_of_turn`]).
 //!
 //! Zero-copy sends are not used: over loopback the kernel copies the bytes on delivery, and each send costs a second
 //! completion.
@@ -26,7 +26,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use bytes::{Buf, Bytes};
 
-use super::ring::{Operation, Ring, SocketCall, Tag};
+use super::ring::{Operation, Ring, SocketCall, Tag, share_of_turn};
 
 /// Maximum number of parts in one send. This is the kernel's limit, IOV_MAX.
 const PARTS_MAX: usize = 1024;
@@ -40,12 +40,6 @@ const RUN: usize = 64 * 1024;
 /// Maximum size in bytes of a send that may use a direct system call instead of io_uring. A larger send gains little:
 /// copying dominates its cost, and it often does not fit into the socket buffer.
 const AT_ONCE_MAX: usize = 16 * 1024;
-
-/// The sends of one iteration share this many bytes: each takes at most half of what is left.
-const TURN_BYTES: usize = 1024 * 1024;
-
-/// A send may have this many bytes even if nothing is left of [`TURN_BYTES`].
-const PIECE_MIN: usize = 64 * 1024;
 
 #[derive(Default)]
 pub(super) struct SendQueue {
@@ -92,7 +86,7 @@ impl SendQueue {
         let mut taken = 0;
         while !self.in_flight {
             if self.flying.is_empty() {
-                self.load((TURN_BYTES.saturating_sub(ring.send_bytes) / 2).max(PIECE_MIN));
+                self.load(share_of_turn(ring.send_bytes));
             }
             if self.flying.is_empty() {
                 break;
@@ -288,9 +282,14 @@ mod tests {
         }
 
         fn of(near: OwnedFd, far: OwnedFd) -> Self {
-            let ring = Ring::uring(KernelUse::Newest, Sleep::InRing)
-                .or_else(|_| Ring::epoll(KernelUse::Newest, None))
-                .unwrap();
+            let ring = Ring::uring(
+                KernelUse::Newest,
+                Sleep::InRing,
+                None,
+                crate::reactor::mailbox::Doorbell::new().unwrap().into(),
+            )
+            .or_else(|_| Ring::epoll(KernelUse::Newest, None))
+            .unwrap();
             Self { ring, near, far, queue: SendQueue::default() }
         }
 
@@ -346,7 +345,7 @@ mod tests {
         let mut queues: [SendQueue; 6] = Default::default();
         let sockets = [(); 6].map(|()| wire.near.try_clone().unwrap());
         for ((slot, queue), socket) in (0..).zip(&mut queues).zip(&sockets) {
-            queue.push(vec![part(10, 1), part(4 * TURN_BYTES, 2)]);
+            queue.push(vec![part(10, 1), part(8 * share_of_turn(0), 2)]);
             queue.start(&mut wire.ring, socket.as_fd(), Tag { slot, ..TAG }, true);
         }
         let kib = |parts: &VecDeque<Bytes>| parts.iter().map(Bytes::len).sum::<usize>() / 1024;

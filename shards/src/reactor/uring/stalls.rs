@@ -80,7 +80,7 @@ pub(super) struct Stalls {
 
 impl Stalls {
     pub fn new(now: Instant) -> Self {
-        let times = Histogram::new_with_bounds(1000, 60_000_000_000, 2).expect("the bounds are sound");
+        let times = crate::stats::durations();
         Self {
             began: (now, Duration::ZERO),
             read: (now, Usage::read()),
@@ -124,12 +124,10 @@ impl Stalls {
         self.longest.filter(|(at, _)| now - *at < REMEMBERED).map(|(_, stall)| stall)
     }
 
-    pub fn stats(&self) -> StallStats {
-        StallStats {
-            turn_times: Some(self.times.clone()),
-            by_cause: StallCause::ALL.into_iter().zip(self.counts).collect(),
-            page_faults: self.read.1.minor_faults + self.read.1.major_faults,
-        }
+    pub fn report(&self, stats: &mut StallStats) {
+        stats.turn_times = Some(self.times.clone());
+        stats.by_cause = StallCause::ALL.into_iter().zip(self.counts).collect();
+        stats.page_faults = self.read.1.minor_faults + self.read.1.major_faults;
     }
 }
 
@@ -166,6 +164,8 @@ mod tests {
         assert_eq!(stalls.end(at(140), 8 * MS, MS), stall);
         assert!(stalls.end(at(145), 8 * MS, 5 * MS).is_some());
         assert_eq!([stalls.longest(at(150)), stalls.longest(at(150) + REMEMBERED)], [stall, None]);
-        assert!(stalls.stats().by_cause.contains(&(StallCause::Blocked, 1)));
+        let mut stats = StallStats::default();
+        stalls.report(&mut stats);
+        assert!(stats.by_cause.contains(&(StallCause::Blocked, 1)));
     }
 }

@@ -68,7 +68,9 @@ impl<M: Machine> Start<M> {
             pin(self.shard, core)?;
         }
         let ring = match self.backend {
-            Backend::Uring => Ring::uring(self.kernel_use, sleep)?,
+            Backend::Uring => {
+                Ring::uring(self.kernel_use, sleep, self.file_cores, Arc::clone(&self.mail.doorbell))?
+            }
             Backend::Epoll => Ring::epoll(self.kernel_use, self.file_cores)?,
         };
         let journal = Journal::open(&self.journal_dir)?;

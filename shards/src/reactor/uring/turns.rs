@@ -81,7 +81,7 @@ pub(super) struct Turns {
 
 impl Turns {
     pub fn new(shard: ShardId) -> Self {
-        let times = Histogram::new_with_bounds(1000, 60_000_000_000, 2).expect("the bounds are sound");
+        let times = crate::stats::durations();
         let (now, logged) = (clock::now(), LogLimit::default());
         let (ended, read) = ((now, Duration::ZERO), (now, clock::thread_time()));
         Self { shard, work: Work::default(), times, ended, read, stalls: Stalls::new(now), logged }

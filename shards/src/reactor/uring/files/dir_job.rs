@@ -1,4 +1,4 @@
-//! A job that performs one directory operation. It flushes or removes a folder, or it replaces, links, renames or
+//! A job that performs one directory operation. It lists, flushes or removes a folder, or it replaces, links, renames or
 //! removes a file.
 //!
 //! The job belongs to one shard core. Each step is an operation of the ring, because flushing waits for the disk, and
@@ -6,18 +6,20 @@
 
 #![expect(unsafe_code, reason = "driver: an opened descriptor comes as a bare number")]
 
-use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use rustix::fs::OFlags;
 
 use super::super::ring::{FileCall, PathAt, is_transient};
 use super::TEMPORARY;
+use super::blocking::{ListFolder, ListFolders, Reuse};
 use super::gather::Gather;
 use super::journal::Journal;
 use super::partitions::Partitions;
+use super::removal::Removal;
 use super::{c_string, checked};
 use crate::ids::PartitionId;
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, FolderName, OpNo, SegmentName};
@@ -27,11 +29,18 @@ use crate::refusals::Feature;
 pub(super) enum Task {
     SyncFolder { partition: PartitionId, stage: FolderStage, dir: Option<OwnedFd>, removals: u64 },
     Replace { content: Gather, stage: ReplaceStage, fd: Option<OwnedFd>, temporary: CString },
-    Recycle { from: FileNo, to: FileNo, new_name: CString, renamed: bool },
+    Recycle { from: FileNo, to: FileNo, reuse: Reuse, renamed: bool },
     Link { new_name: CString },
-    Return { file: FileName, new_name: CString },
-    Remove { file: FileName },
-    RemoveFolder { partition: PartitionId, left: VecDeque<CString> },
+    Return { file: FileName, reuse: Reuse },
+    Remove { what: Removed, removal: Removal, is_reported: bool },
+    ListFolder(ListFolder),
+    ListFolders(ListFolders),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Removed {
+    File(FileName),
+    Folder(PartitionId),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,7 +65,7 @@ pub(super) enum ReplaceStage {
 pub(super) struct DirJob {
     pub op: OpNo,
     pub task: Task,
-    /// The name of the file or folder, relative to its directory.
+    /// The name of the file or folder, relative to its directory. Empty if the task has its own paths.
     name: CString,
 }
 
@@ -83,13 +92,15 @@ impl DirJob {
         Self { op, task, name: c_string(file.to_string()) }
     }
 
-    pub fn recycle(op: OpNo, from: FileNo, to: FileNo) -> Self {
-        let new_name = c_string(to.to_string());
-        Self {
-            op,
-            task: Task::Recycle { from, to, new_name, renamed: false },
-            name: c_string(from.to_string()),
-        }
+    fn blocking(op: OpNo, task: Task) -> Self {
+        Self { op, task, name: CString::default() }
+    }
+
+    pub fn recycle(op: OpNo, from: FileNo, to: FileNo, journal: &Journal) -> Self {
+        let path = |file: FileNo| journal.path.join(file.to_string());
+        let reuse =
+            Reuse { from: path(from), to: path(to), size: None, flags: Some(journal.flags()), opened: None };
+        Self::blocking(op, Task::Recycle { from, to, reuse, renamed: false })
     }
 
     pub fn link(op: OpNo, file: FileNo, segment: SegmentName) -> Self {
@@ -97,26 +108,50 @@ impl DirJob {
         Self { op, task: Task::Link { new_name }, name: c_string(file.to_string()) }
     }
 
-    pub fn give_back(op: OpNo, file: FileName, to: FileNo) -> Self {
-        let new_name = c_string(to.to_string());
-        Self { op, task: Task::Return { file, new_name }, name: c_string(file.to_string()) }
+    pub fn give_back(op: OpNo, file: FileName, to: PathBuf, size: u64, partitions: &Partitions) -> Self {
+        let from = partitions.path.join(file.to_string());
+        Self::blocking(
+            op,
+            Task::Return { file, reuse: Reuse { from, to, size: Some(size), flags: None, opened: None } },
+        )
     }
 
-    pub fn remove(op: OpNo, file: FileName) -> Self {
-        Self { op, task: Task::Remove { file }, name: c_string(file.to_string()) }
+    pub fn remove(op: OpNo, what: Removed, journal: &Journal, partitions: &Partitions) -> Self {
+        let removal = match what {
+            Removed::File(file @ (FileName::Journal(_) | FileName::Checkpoint)) => {
+                Removal::of_file(journal.path.join(file.to_string()))
+            }
+            Removed::File(file) => Removal::of_file(partitions.path.join(file.to_string())),
+            Removed::Folder(partition) => Removal::of_folder(partitions.folder(partition)),
+        };
+        Self::blocking(op, Task::Remove { what, removal, is_reported: false })
     }
 
-    /// Creates a job that removes a partition's folder. `names` lists the folder's entries.
-    pub fn remove_folder(op: OpNo, partition: PartitionId, names: Vec<String>) -> Self {
-        let folder = FolderName(partition).to_string();
-        let left = names.into_iter().map(|name| c_string(format!("{folder}/{name}"))).collect();
-        Self { op, task: Task::RemoveFolder { partition, left }, name: c_string(folder) }
+    pub fn list_folder(op: OpNo, partition: PartitionId, partitions: &Partitions) -> Self {
+        let path = partitions.folder(partition);
+        Self::blocking(op, Task::ListFolder(ListFolder { path, partition, found: Vec::new() }))
+    }
+
+    pub fn list_folders(op: OpNo, partitions: &Partitions) -> Self {
+        Self::blocking(
+            op,
+            Task::ListFolders(ListFolders { path: partitions.path.clone(), found: Vec::new() }),
+        )
+    }
+
+    pub fn lists(&self) -> bool {
+        matches!(self.task, Task::ListFolder(_) | Task::ListFolders(_))
+    }
+
+    /// Whether the current step frees blocks of a large file.
+    pub fn shrinks(&self) -> bool {
+        matches!(&self.task, Task::Remove { removal, .. } if removal.shrinks())
     }
 
     /// Whether this job is background work, which may be queued. Other jobs must start without delay, because the
     /// journal waits for them.
     pub fn is_slow(&self) -> bool {
-        matches!(self.task, Task::SyncFolder { .. } | Task::Remove { .. } | Task::RemoveFolder { .. })
+        matches!(self.task, Task::SyncFolder { .. } | Task::Remove { .. })
     }
 
     /// Whether the current step is a flush.
@@ -131,7 +166,7 @@ impl DirJob {
     }
 
     /// Returns the call of the current step. It uses only memory that this job owns.
-    pub fn call(&mut self, journal: &Journal, partitions: &Partitions) -> FileCall {
+    pub fn call(&mut self, journal: &Journal, partitions: &Partitions, bytes_max: usize) -> FileCall {
         let in_journal = |name: &CStr| PathAt::new(journal.dir.as_raw_fd(), name);
         let in_partitions = |name: &CStr| PathAt::new(partitions.dir.as_raw_fd(), name);
         let name = self.name.as_c_str();
@@ -153,24 +188,17 @@ impl DirJob {
                 ReplaceStage::Unlink(_) => FileCall::Unlink(in_journal(temporary)),
             },
             Task::Recycle { renamed: true, .. } => FileCall::Fsync(journal.dir.as_raw_fd()),
-            Task::Recycle { new_name, .. } => {
-                FileCall::Rename { from: in_journal(name), to: in_journal(new_name) }
-            }
+            Task::Recycle { reuse, .. } | Task::Return { reuse, .. } => FileCall::Run(reuse),
             Task::Link { new_name } => {
                 let flags = Feature::HardLinks.spoiler().cast_signed();
                 FileCall::Link { from: in_journal(name), to: in_partitions(new_name), flags }
             }
-            Task::Return { new_name, .. } => {
-                FileCall::Rename { from: in_partitions(name), to: in_journal(new_name) }
+            Task::Remove { removal, .. } => {
+                removal.window_bytes = bytes_max as u64;
+                FileCall::Run(removal)
             }
-            Task::Remove { file: FileName::Journal(_) | FileName::Checkpoint } => {
-                FileCall::Unlink(in_journal(name))
-            }
-            Task::Remove { .. } => FileCall::Unlink(in_partitions(name)),
-            Task::RemoveFolder { left, .. } => match left.front() {
-                Some(file) => FileCall::Unlink(in_partitions(file)),
-                None => FileCall::Rmdir(in_partitions(name)),
-            },
+            Task::ListFolder(list) => FileCall::Run(list),
+            Task::ListFolders(list) => FileCall::Run(list),
         }
     }
 
@@ -229,18 +257,22 @@ impl DirJob {
                 }
                 Next::Step
             }
+            Task::Recycle { .. } | Task::Return { .. } if result == -libc::EMLINK => {
+                Next::Done(Err(DiskError::NotReusable))
+            }
+            Task::Return { .. } if result == -libc::ENOENT => Next::Done(Err(DiskError::NotReusable)),
             Task::Recycle { renamed, .. } => {
                 if outcome.is_ok() && !std::mem::replace(renamed, true) {
                     return Next::Step;
                 }
                 Next::Done(outcome.map(drop))
             }
-            Task::Link { .. } | Task::Return { .. } => Next::Done(outcome.map(drop)),
-            Task::Remove { .. } => Next::Done(unless_missing(outcome)),
-            Task::RemoveFolder { left, .. } => match unless_missing(outcome) {
-                Ok(()) if left.pop_front().is_some() => Next::Step,
-                outcome => Next::Done(outcome),
-            },
+            Task::Remove { removal, .. }
+                if outcome.is_ok() && (removal.shrinks() || !removal.are_names_gone()) =>
+            {
+                Next::Step
+            }
+            _ => Next::Done(outcome.map(drop)),
         }
     }
 
@@ -254,9 +286,11 @@ impl DirJob {
         }
     }
 
-    pub fn event(&self, result: Result<(), DiskError>) -> DiskEvent {
+    pub fn event(self, result: Result<(), DiskError>) -> DiskEvent {
         let op = self.op;
         match self.task {
+            Task::ListFolder(list) => DiskEvent::FolderListed { op, result: result.map(|()| list.found) },
+            Task::ListFolders(list) => DiskEvent::FoldersListed { op, result: result.map(|()| list.found) },
             Task::SyncFolder { .. } => DiskEvent::Synced { op, result },
             Task::Recycle { .. } => DiskEvent::Prepared { op, result },
             _ => DiskEvent::Done { op, result },
@@ -266,11 +300,4 @@ impl DirJob {
 
 fn raw(fd: &Option<OwnedFd>) -> RawFd {
     fd.as_ref().map_or(-1, AsRawFd::as_raw_fd)
-}
-
-fn unless_missing(outcome: Result<usize, DiskError>) -> Result<(), DiskError> {
-    match outcome {
-        Ok(_) | Err(DiskError::Missing) => Ok(()),
-        Err(e) => Err(e),
-    }
 }

@@ -46,8 +46,8 @@ pub(super) struct FileJob {
     /// The flags for opening the file, normally `O_RDWR`. A segment that was created by hard-linking a journal file is
     /// opened read-only.
     access: OFlags,
-    /// Whether the job reads past the page cache. It opens the file for itself, since `O_DIRECT` belongs to a descriptor.
-    is_direct: bool,
+    /// Whether the job opens the file for itself, since `O_DIRECT` and readahead belong to a descriptor.
+    is_private: bool,
     /// Whether the path was unlinked before the open completed. If so, the descriptor may refer to the deleted file or
     /// to a new file at the same path.
     is_name_gone: bool,
@@ -58,7 +58,9 @@ pub(super) struct FileJob {
 impl FileJob {
     pub fn new(op: OpNo, file: FileName, act: Act, partitions: &mut Partitions) -> Self {
         let is_direct = matches!((&act, file), (Act::Read(read), FileName::Segment(_)) if read.is_direct());
-        let fd = if is_direct { None } else { partitions.find(file) };
+        let is_private =
+            matches!((&act, file), (Act::Read(read), FileName::Segment(_)) if read.is_uncached());
+        let fd = if is_private { None } else { partitions.find(file) };
         let path = if fd.is_some() { CString::default() } else { c_string(file.to_string()) };
         let stage = if fd.is_some() { Stage::Act } else { Stage::Open };
         let is_adopted = matches!(file, FileName::Segment(name) if name.is_adopted());
@@ -76,7 +78,7 @@ impl FileJob {
             path,
             folder_made: false,
             access,
-            is_direct,
+            is_private,
             is_name_gone: false,
             flush: None,
         };
@@ -102,11 +104,6 @@ impl FileJob {
         !matches!(self.act, Act::Read(_))
     }
 
-    /// Whether the current step is a write.
-    pub fn writes(&self) -> bool {
-        self.stage == Stage::Act && matches!(self.act, Act::Put(_))
-    }
-
     /// Returns how many bytes are left if the current step is a write.
     pub fn unwritten(&self) -> Option<usize> {
         if let (Stage::Act, Act::Put(gather)) = (self.stage, &self.act) {
@@ -130,17 +127,10 @@ impl FileJob {
         self.stage == Stage::Act && matches!(self.act, Act::Sync)
     }
 
-    /// Tries to finish the job without the ring. This works on an open file, for a truncation or for a write with no
-    /// bytes left. Returns `None` otherwise.
-    pub fn at_once(&mut self) -> Option<Result<(), DiskError>> {
-        let fd = self.fd.as_ref().filter(|_| self.stage == Stage::Act)?;
-        match &self.act {
-            Act::Put(gather) if gather.is_done() => Some(Ok(())),
-            // Truncating is rare, and fast: the kernel frees the blocks later, when it commits the file
-            // system's journal.
-            Act::Cut { len } => Some(cut(fd, *len)),
-            _ => None,
-        }
+    /// Returns the outcome if the file is open and the job has no bytes to write.
+    pub fn at_once(&self) -> Option<Result<(), DiskError>> {
+        matches!((self.stage, &self.act), (Stage::Act, Act::Put(gather)) if gather.is_done())
+            .then_some(Ok(()))
     }
 
     /// Returns the call of the current step. It uses only memory that this job owns.
@@ -156,7 +146,7 @@ impl FileJob {
             (Stage::Act, Act::Put(gather)) => gather.call(fd, bytes_max),
             (Stage::Act, Act::Read(read)) => read.call(fd),
             (Stage::Act, Act::Sync) => FileCall::Fsync(fd),
-            (Stage::Act, Act::Cut { .. }) => unreachable!("a cut is done at once"),
+            (Stage::Act, Act::Cut { len }) => FileCall::Shorten { fd, len: *len },
         }
     }
 
@@ -188,7 +178,7 @@ impl FileJob {
                         None => Some(result),
                     }
                 }
-                Act::Cut { .. } => unreachable!("a cut is done at once"),
+                Act::Cut { .. } => (!is_transient(-result)).then(|| checked(result).map(drop)),
             },
         }
     }
@@ -198,14 +188,13 @@ impl FileJob {
             Ok(_) => {
                 // SAFETY: the kernel opened the descriptor for us just now, and nobody else knows its number.
                 let opened = unsafe { OwnedFd::from_raw_fd(result) };
-                if matches!(self.file, FileName::Segment(_)) {
-                    // The log reads ahead by itself. Without this advice, the kernel would read
-                    // as much again, which slows the journal's writes, and would drop some of
-                    // it unread. If the kernel refuses the advice, that is the only cost.
+                if self.is_private {
+                    // The kernel would read as much again, and drop some of it unread. Consumers keep the readahead,
+                    // because only it makes large folios.
                     let _ = rustix::fs::fadvise(&opened, 0, None, rustix::fs::Advice::Random);
                 }
                 let opened = Rc::new(opened);
-                let fd = if self.is_name_gone || self.is_direct {
+                let fd = if self.is_name_gone || self.is_private {
                     opened
                 } else {
                     partitions.opened(self.file, opened)
@@ -250,15 +239,6 @@ impl FileJob {
     }
 }
 
-fn cut(fd: &Fd, len: u64) -> Result<(), DiskError> {
-    let failed = |e: rustix::io::Errno| disk_error(e.raw_os_error());
-    let size = rustix::fs::fstat(fd).map_err(failed)?.st_size;
-    if u64::try_from(size).is_ok_and(|size| size > len) {
-        rustix::fs::ftruncate(fd, len).map_err(failed)?;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::no_file;
@@ -267,20 +247,20 @@ mod tests {
     use crate::log::disk::{Purpose, SegmentName};
 
     #[test]
-    fn checks_and_large_background_reads_do_not_use_the_cached_descriptor() {
+    fn reads_that_pass_the_page_cache_do_not_use_the_cached_descriptor() {
         let mut partitions = Partitions::open(&std::env::temp_dir(), 8).unwrap();
         let partition = PartitionId { topic: TopicId(1), index: PartitionIndex(0) };
         let file = FileName::Segment(SegmentName { partition, base: Offset(0), generation: 0 });
         partitions.opened(file, no_file());
-        let mut is_direct = |purpose, len| {
+        let mut is_private = |purpose, len| {
             let op = OpNo(1).with_purpose(purpose);
             let read = Read::new(op, 0, len, &partitions.uncached);
             let job = FileJob::new(op, file, Act::Read(read), &mut partitions);
-            assert_eq!(job.fd.is_none(), job.access.contains(OFlags::DIRECT));
+            assert_eq!(job.fd.is_none() && purpose != Purpose::Replica, job.access.contains(OFlags::DIRECT));
             job.fd.is_none()
         };
         let purposes = [Purpose::Check, Purpose::Background, Purpose::Replica, Purpose::Consumer];
-        assert_eq!(purposes.map(|purpose| is_direct(purpose, 100)), [true, false, false, false]);
-        assert_eq!(purposes.map(|purpose| is_direct(purpose, 1 << 20)), [true, true, false, false]);
+        assert_eq!(purposes.map(|purpose| is_private(purpose, 100)), [true, false, false, false]);
+        assert_eq!(purposes.map(|purpose| is_private(purpose, 1 << 20)), [true, true, true, false]);
     }
 }

@@ -3,8 +3,7 @@
 //! The files belong to one shard core. Journal files are opened on first use and stay open. They use direct I/O if the
 //! file system supports it. Segments and indexes go through the page cache, and only a limited number of them are kept
 //! open. An operation owns its memory and its file until it has completed. Short writes and reads continue where they
-//! stopped, and [`Starved`] repeats a write that found no memory. All other errors are reported once, and a failed
-//! flush is never retried.
+//! stopped. Errors are reported once, and a failed flush is never retried.
 //!
 //! The kernel runs the blocking operations of a ring on a limited number of threads, so operations have two priorities:
 //! - Operations that hold up the journal or a reader are submitted at once.
@@ -16,6 +15,7 @@
 
 #![expect(unsafe_code, reason = "driver: file operations carry raw addresses")]
 
+mod blocking;
 mod descriptors;
 mod dir_job;
 mod file_job;
@@ -25,9 +25,9 @@ mod paced;
 mod partitions;
 mod prepare;
 mod read;
+mod removal;
 mod schedule;
 mod spare;
-mod starved;
 mod uncached;
 
 use std::collections::VecDeque;
@@ -35,8 +35,10 @@ use std::ffi::CString;
 use std::os::fd::{AsRawFd, IntoRawFd, OwnedFd};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use hdrhistogram::Histogram;
 use rustix::fs::{Mode, OFlags};
 
 use super::ring::{Completion, FileCall, Kind, Operation, Pool, Ring, Tag};
@@ -47,7 +49,7 @@ use crate::refusals::Feature;
 use crate::time::Instant;
 pub(super) use descriptors::Descriptors;
 use descriptors::{Refused, is_lack};
-use dir_job::{DirJob, Next, ReplaceStage, Task};
+use dir_job::{DirJob, Next, Removed, Task};
 use file_job::{Act, FileJob};
 use gather::Gather;
 pub(super) use journal::Journal;
@@ -58,7 +60,6 @@ use prepare::{Prepare, Zeros};
 use read::Read;
 pub(crate) use schedule::Device;
 use schedule::Scheduler;
-use starved::Starved;
 
 /// Maximum size of one write or read, in bytes. A larger request is a bug in the caller.
 const TRANSFER_MAX: usize = 1 << 30;
@@ -66,6 +67,12 @@ const TRANSFER_MAX: usize = 1 << 30;
 /// Maximum number of background operations in flight. The limit is smaller than io_uring's `WORKERS_MAX`, so that a
 /// flush of the journal never has to wait for a kernel worker thread.
 const SLOW_MAX: usize = 48;
+
+/// The log hears of a removal as soon as the name is gone, unless the blocks of so many files are still being freed.
+const ORPHANS_MAX: usize = 4;
+
+/// For this long after bulk, a kernel thread may still hold the locks of its file.
+const BULK_SETTLES: Duration = Duration::from_millis(200);
 
 /// The file extension of incomplete files, without the dot.
 const TEMPORARY: &str = "preparing";
@@ -91,8 +98,6 @@ enum Op {
     FlushAbove,
     /// Starts kernel writeback of a file range. Nothing waits for the result.
     WriteBack(partitions::WriteBack),
-    /// Drops a file from the page cache. Nothing waits for the result.
-    Uncache(Fd),
     /// Flushes a dirty segment or index before its eviction from the cache of open files. The close is a separate step.
     Leave(partitions::Flush),
     /// Closes the last descriptor of a file. If the file was removed, this frees its blocks, which takes a long time.
@@ -154,12 +159,16 @@ pub(super) struct Files {
     /// Indexes of background operations that are queued because [`SLOW_MAX`] others are in flight.
     slow: VecDeque<u32>,
     slow_in_flight: usize,
-    starved: Starved,
     /// The jobs that wait for the running fsync of the `partitions/` directory, as indexes into `ops`. That fsync makes
     /// the creation or removal of a partition folder durable.
     above_now: Vec<u32>,
     /// Jobs that wait for the next flush of the `partitions` directory.
     above_next: Vec<u32>,
+    /// The number of removals that were reported and still free blocks.
+    orphans: usize,
+    /// Until when small writes to the journal go to a worker too.
+    bulk_until: Instant,
+    pub write_times: Histogram<u64>,
     stopping: bool,
     /// Events for the shard to handle, in the order of completion.
     pub events: Vec<DiskEvent>,
@@ -191,9 +200,11 @@ impl Files {
             free: Vec::new(),
             slow: VecDeque::new(),
             slow_in_flight: 0,
-            starved: Starved::default(),
             above_now: Vec::new(),
             above_next: Vec::new(),
+            orphans: 0,
+            bulk_until: Instant::ZERO,
+            write_times: crate::stats::durations(),
             stopping: false,
             events: Vec::new(),
             counters: FileCounters::default(),
@@ -264,26 +275,17 @@ impl Files {
             }
             DiskOp::Link { op, file, segment } => {
                 self.linked = self.linked.max(Some(file));
-                self.submit(ring, Op::Dir(Box::new(DirJob::link(op, file, segment))));
+                self.on_dir(ring, DirJob::link(op, file, segment));
             }
             DiskOp::Return { op, segment, to, size } => {
                 let file = FileName::Segment(segment);
-                if size_if_sole(&self.partitions.dir, file) != Ok(size) {
-                    return self.events.push(DiskEvent::Done { op, result: Err(DiskError::NotReusable) });
-                }
                 self.forget(ring, file);
-                self.submit(ring, Op::Dir(Box::new(DirJob::give_back(op, file, to))));
+                let to = self.journal.path.join(to.to_string());
+                self.on_dir(ring, DirJob::give_back(op, file, to, size, &self.partitions));
             }
             DiskOp::Recycle { op, from, to } => {
                 assert!(!self.open.contains_key(&to), "there is no file of the new number");
-                if let Err(error) = size_if_sole(&self.journal.dir, FileName::Journal(from)) {
-                    return self.events.push(DiskEvent::Prepared { op, result: Err(error) });
-                }
-                // Consumers may have read the file as a segment. A direct write would have to drop their pages first.
-                if let Ok(fd) = self.journal_file(from) {
-                    self.submit(ring, Op::Uncache(fd));
-                }
-                self.submit(ring, Op::Dir(Box::new(DirJob::recycle(op, from, to))));
+                self.on_dir(ring, DirJob::recycle(op, from, to, &self.journal));
             }
             DiskOp::Write { op, file, position, parts, sync } => {
                 assert!(Some(file) > self.linked, "{file} is written although it was full");
@@ -291,6 +293,7 @@ impl Files {
                 self.counters.writes += 1;
                 if len > SMALL_BYTES {
                     self.zeros.on_bulk(len);
+                    self.bulk_until = self.now + BULK_SETTLES;
                 }
                 match self.journal_file(file) {
                     _ if len == 0 => self.events.push(DiskEvent::Written { op, result: Ok(()) }),
@@ -346,11 +349,11 @@ impl Files {
             DiskOp::SyncFolder { op, partition } => {
                 self.counters.folder_syncs += 1;
                 let job = DirJob::sync_folder(op, partition, &self.partitions);
-                self.submit(ring, Op::Dir(Box::new(job)));
+                self.on_dir(ring, job);
             }
             DiskOp::Replace { op, file, parts } => {
                 let job = DirJob::replace(op, file, parts, &self.journal);
-                self.submit(ring, Op::Dir(Box::new(job)));
+                self.on_dir(ring, job);
             }
             DiskOp::Load { op, file } => {
                 assert!(file == FileName::Checkpoint, "only the checkpoint is loaded");
@@ -359,31 +362,36 @@ impl Files {
                     result => self.events.push(DiskEvent::Loaded { op, result }),
                 }
             }
-            DiskOp::Remove { op, file } => {
-                self.forget(ring, file);
-                self.submit(ring, Op::Dir(Box::new(DirJob::remove(op, file))));
-            }
-            DiskOp::RemoveFolder { op, partition } => {
-                self.forget_folder(partition);
-                match self.partitions.names(partition).map_err(|e| io_error(&e)) {
-                    Ok(names) => {
-                        let job = DirJob::remove_folder(op, partition, names);
-                        self.submit(ring, Op::Dir(Box::new(job)));
-                    }
-                    Err(e) if is_lack(e) => self.on_refused(Refused::Start(disk_op), e),
-                    Err(e) => self.events.push(DiskEvent::Done { op, result: Err(e) }),
-                }
-            }
+            DiskOp::Remove { op, file } => self.remove(ring, op, Removed::File(file)),
+            DiskOp::RemoveFolder { op, partition } => self.remove(ring, op, Removed::Folder(partition)),
             DiskOp::ListFolder { op, partition } => {
-                match self.partitions.list_folder(partition).map_err(|e| io_error(&e)) {
-                    Err(e) if is_lack(e) => self.on_refused(Refused::Start(disk_op), e),
-                    result => self.events.push(DiskEvent::FolderListed { op, result }),
-                }
+                self.on_dir(ring, DirJob::list_folder(op, partition, &self.partitions))
             }
-            DiskOp::ListFolders { op } => match self.partitions.list().map_err(|e| io_error(&e)) {
-                Err(e) if is_lack(e) => self.on_refused(Refused::Start(disk_op), e),
-                result => self.events.push(DiskEvent::FoldersListed { op, result }),
-            },
+            DiskOp::ListFolders { op } => self.on_dir(ring, DirJob::list_folders(op, &self.partitions)),
+        }
+    }
+
+    fn on_dir(&mut self, ring: &mut Ring, job: DirJob) {
+        self.submit(ring, Op::Dir(Box::new(job)));
+    }
+
+    fn remove(&mut self, ring: &mut Ring, op: OpNo, what: Removed) {
+        self.forget_removed(ring, what);
+        self.on_dir(ring, DirJob::remove(op, what, &self.journal, &self.partitions));
+    }
+
+    /// Reports a removal that has only blocks left to free, because its log does nothing else until then.
+    fn report_early(&mut self, ring: &mut Ring, job: &mut DirJob) {
+        if let Task::Remove { what, removal, is_reported } = &mut job.task
+            && !*is_reported
+            && removal.are_names_gone()
+            && self.orphans < ORPHANS_MAX
+        {
+            *is_reported = true;
+            self.orphans += 1;
+            self.counters.removed += 1;
+            self.forget_removed(ring, *what);
+            self.events.push(DiskEvent::Done { op: job.op, result: Ok(()) });
         }
     }
 
@@ -404,12 +412,12 @@ impl Files {
             return self.begin_slow(ring);
         }
         let flushed = self.tickets[slot as usize].flushing.take();
-        let is_write = op.writes() && flushed.is_none();
-        let settled = if is_write { self.starved.on_result(slot, result) } else { Some(result) };
-        let result = settled.unwrap_or(result);
+        if flushed.is_none() && matches!(op, Op::Write(Write { flushing: false, .. })) {
+            self.write_times
+                .saturating_record((self.now - self.tickets[slot as usize].pushed).as_nanos() as u64);
+        }
         let outcome = match &mut op {
             op if flushed.is_some() => self.on_slice_flushed(op, result, flushed.flatten()),
-            _ if settled.is_none() => None,
             Op::Write(write) => write.on_result(result),
             Op::SyncJournal { .. } => Some(checked(result).map(drop)),
             Op::Read { read, .. } => read.on_result(result),
@@ -419,7 +427,10 @@ impl Files {
             }
             Op::File(job) => job.on_result(result, &mut self.partitions),
             Op::Dir(job) => match job.on_result(result, &mut self.partitions) {
-                Next::Step => None,
+                Next::Step => {
+                    self.report_early(ring, job);
+                    None
+                }
                 Next::Done(result) => Some(result),
                 Next::FlushAbove => {
                     self.ops[slot as usize] = Some(op);
@@ -430,7 +441,7 @@ impl Files {
                 }
             },
             Op::Leave(_) => Some(checked(result).map(drop)),
-            Op::FlushAbove | Op::WriteBack(_) | Op::Uncache(_) | Op::Close(_) => Some(Ok(())),
+            Op::FlushAbove | Op::WriteBack(_) | Op::Close(_) => Some(Ok(())),
         };
         // An unfinished new file has a temporary name, so the next start
         // removes it. All other unfinished work is left as after a crash.
@@ -480,10 +491,9 @@ impl Files {
                 self.events.push(DiskEvent::Prepared { op, result: outcome });
             }
             Op::File(job) => self.end_file_job(ring, *job, outcome),
-            Op::Dir(job) => self.end_dir_job(ring, &job, outcome),
+            Op::Dir(job) => self.end_dir_job(ring, *job, outcome),
             Op::FlushAbove => self.on_flushed_above(ring, result),
             Op::WriteBack(back) => self.let_go(ring, back.fd),
-            Op::Uncache(fd) => self.let_go(ring, fd),
             Op::Leave(flush) => {
                 self.partitions.left(flush, outcome);
                 self.flush_to_close(ring, 0);
@@ -510,30 +520,34 @@ impl Files {
         self.flush_to_close(ring, 0);
     }
 
-    fn end_dir_job(&mut self, ring: &mut Ring, job: &DirJob, outcome: Result<(), DiskError>) {
-        match &job.task {
+    fn end_dir_job(&mut self, ring: &mut Ring, mut job: DirJob, outcome: Result<(), DiskError>) {
+        if let Task::SyncFolder { dir: fd, .. } | Task::Replace { fd, .. } = &mut job.task {
+            self.partitions.closing.extend(fd.take().map(Rc::new));
+        }
+        match &mut job.task {
             // An operator deletes what was set aside, and an open file would keep its space.
             Task::SyncFolder { partition, .. } if partition.index.0 & crate::log::disk::ASIDE != 0 => {
                 self.close_folder(*partition);
             }
-            Task::SyncFolder { .. } | Task::Link { .. } => {}
+            Task::SyncFolder { .. } | Task::Link { .. } | Task::ListFolder(_) | Task::ListFolders(_) => {}
             Task::Return { file, .. } => self.forget(ring, *file),
             Task::Replace { .. } => self.counters.replaced += 1,
-            Task::Recycle { from, to, .. } => {
+            Task::Recycle { from, to, reuse, renamed } => {
+                self.forget(ring, FileName::Journal(*from));
                 if outcome.is_ok()
-                    && let Some(fd) = self.open.remove(from)
+                    && let Some(fd) = reuse.opened.take()
                 {
-                    self.open.insert(*to, fd);
+                    self.open.insert(*to, Rc::new(fd));
                 }
-                self.counters.recycled += 1;
+                self.counters.recycled += u64::from(*renamed);
             }
-            Task::Remove { file } => {
-                self.counters.removed += 1;
-                self.forget(ring, *file);
+            Task::Remove { is_reported: true, .. } => {
+                self.orphans -= 1;
+                return;
             }
-            Task::RemoveFolder { partition, .. } => {
+            Task::Remove { what, .. } => {
                 self.counters.removed += 1;
-                self.forget_folder(*partition);
+                self.forget_removed(ring, *what);
             }
         }
         self.events.push(job.event(outcome));
@@ -543,7 +557,7 @@ impl Files {
     fn on_file(&mut self, ring: &mut Ring, op: OpNo, file: FileName, act: Act) {
         let is_theirs = matches!(file, FileName::Segment(_) | FileName::Index(_));
         assert!(is_theirs, "{file} is neither a segment nor an index");
-        let mut job = FileJob::new(op, file, act, &mut self.partitions);
+        let job = FileJob::new(op, file, act, &mut self.partitions);
         match job.at_once() {
             Some(outcome) => self.end_file_job(ring, job, outcome),
             None => self.submit(ring, Op::File(Box::new(job))),
@@ -568,7 +582,7 @@ impl Files {
             let Next::Done(outcome) = job.on_result(result, &mut self.partitions) else {
                 unreachable!("this was its last step")
             };
-            self.events.push(job.event(outcome));
+            self.end_dir_job(ring, *job, outcome);
         }
         if self.stopping {
             return self.stop();
@@ -590,10 +604,14 @@ impl Files {
         }
     }
 
-    /// Like [`Self::forget`], but drops the cached handles of all files in a partition's folder.
-    fn forget_folder(&mut self, partition: PartitionId) {
-        self.note_removed(|file| partitions::folder_of(file) == Some(partition));
-        self.partitions.forget_folder(partition);
+    fn forget_removed(&mut self, ring: &mut Ring, what: Removed) {
+        match what {
+            Removed::File(file) => self.forget(ring, file),
+            Removed::Folder(partition) => {
+                self.note_removed(|file| partitions::folder_of(file) == Some(partition));
+                self.partitions.forget_folder(partition);
+            }
+        }
     }
 
     fn note_removed(&mut self, is_gone: impl Fn(FileName) -> bool) {
@@ -634,19 +652,23 @@ impl Files {
             }
             self.slow_in_flight += 1;
         }
-        let ticket = &self.tickets[slot as usize];
+        let ticket = &mut self.tickets[slot as usize];
+        ticket.pushed = self.now;
         let pool = op.pool();
         let operation = if ticket.flushing.is_some() {
-            Operation::File(FileCall::Fdatasync(op.written_fd()), pool)
+            Operation::FileOnWorker(FileCall::Fdatasync(op.written_fd()), pool)
         } else {
+            // A file system may sleep within the submission, for a lock or for its own blocks. Only small writes to a
+            // quiet journal are attempted there, since they would feel the way to a worker and back.
+            let is_quiet_journal = matches!(op, Op::Write(_))
+                && self.journal.direct
+                && self.bulk_until <= self.now
+                && !Feature::InlineWrites.is_refused();
             match op.call(&self.journal, &self.partitions, ticket.bytes_max()) {
-                // ext4 maps the blocks of a direct write within the submission, and may sleep there for many milliseconds.
-                bulk @ FileCall::Write { len, .. } if len as usize > SMALL_BYTES => {
-                    Operation::FileOnWorker(bulk, pool)
+                write @ FileCall::Write { len, .. } if is_quiet_journal && len as usize <= SMALL_BYTES => {
+                    Operation::File(write, pool)
                 }
-                write if op.writes() => self.starved.operation(slot, write, pool),
-                close @ FileCall::Close(_) => Operation::FileOnWorker(close, pool),
-                call => Operation::File(call, pool),
+                call => Operation::FileOnWorker(call, pool),
             }
         };
         // SAFETY: the operation in its slot owns the memory and is taken out only by its completion; the shared zeros
@@ -716,18 +738,8 @@ impl Op {
             _ if self.is_slow() => Pool::Background,
             Self::FlushAbove | Self::Close(_) => Pool::Background,
             Self::Read { .. } | Self::File(_) => Pool::Reads,
+            Self::Dir(job) if job.lists() => Pool::Reads,
             _ => Pool::Journal,
-        }
-    }
-
-    /// Whether the current step writes bytes to a file.
-    fn writes(&self) -> bool {
-        match self {
-            Self::Write(write) => !write.flushing,
-            Self::Prepare(prepare) => prepare.writes(),
-            Self::File(job) => job.writes(),
-            Self::Dir(job) => matches!(job.task, Task::Replace { stage: ReplaceStage::Write, .. }),
-            _ => false,
         }
     }
 
@@ -737,7 +749,13 @@ impl Op {
             Self::Prepare(prepare) => prepare.raw_fd() < 0,
             Self::File(job) => job.raw_fd() < 0,
             Self::Dir(job) => {
-                matches!(job.task, Task::SyncFolder { dir: None, .. } | Task::Replace { fd: None, .. })
+                job.lists()
+                    || matches!(
+                        job.task,
+                        Task::SyncFolder { dir: None, .. }
+                            | Task::Replace { fd: None, .. }
+                            | Task::Remove { .. }
+                    )
             }
             _ => false,
         }
@@ -755,24 +773,15 @@ impl Op {
             Self::Read { fd, read } => read.call(fd.as_raw_fd()),
             Self::Prepare(prepare) => prepare.call(journal, bytes_max),
             Self::File(job) => job.call(partitions, bytes_max),
-            Self::Dir(job) => job.call(journal, partitions),
+            Self::Dir(job) => job.call(journal, partitions, bytes_max),
             Self::FlushAbove => FileCall::Fsync(partitions.dir.as_raw_fd()),
             Self::WriteBack(back) => {
                 FileCall::WriteBack { fd: back.fd.as_raw_fd(), position: back.position, len: back.len }
             }
-            Self::Uncache(fd) => FileCall::Uncache(fd.as_raw_fd()),
             Self::Leave(flush) => FileCall::Fsync(flush.fd.as_raw_fd()),
             Self::Close(fd) => FileCall::Close(*fd),
         }
     }
-}
-
-/// Returns the file's size if it has exactly one hard link, and `DiskError::NotReusable` otherwise. The synchronous
-/// `stat` needs no disk I/O, because the file was just used and its inode is cached.
-fn size_if_sole(dir: &OwnedFd, file: FileName) -> Result<u64, DiskError> {
-    let stat = rustix::fs::statat(dir, file.to_string(), rustix::fs::AtFlags::empty())
-        .map_err(|e| disk_error(e.raw_os_error()))?;
-    u64::try_from(stat.st_size).ok().filter(|_| stat.st_nlink == 1).ok_or(DiskError::NotReusable)
 }
 
 /// Returns the flag that opens a file for direct I/O.

@@ -19,6 +19,8 @@ pub(super) const SMALL_BYTES: usize = 64 * 1024;
 pub(super) struct Ticket {
     /// When the operation began, if the device was clear then.
     timed: Option<Instant>,
+    /// When the step in flight was submitted.
+    pub pushed: Instant,
     grant: Option<Grant>,
     /// Whether the step in flight is a slice.
     is_slice: bool,
@@ -30,7 +32,14 @@ pub(super) struct Ticket {
 
 impl Ticket {
     pub fn new(timed: Option<Instant>) -> Self {
-        Self { timed, grant: None, is_slice: false, flushing: None, holds_descriptor: false }
+        Self {
+            timed,
+            pushed: Instant::ZERO,
+            grant: None,
+            is_slice: false,
+            flushing: None,
+            holds_descriptor: false,
+        }
     }
 
     /// Returns the most that the next step may write.
@@ -43,6 +52,9 @@ impl Files {
     /// Starts the steps that the scheduler lets go. Call this at the end of each turn, and at [`Self::due`].
     pub fn dispatch(&mut self, ring: &mut Ring) {
         self.resume_waiting(ring);
+        while let Some(fd) = self.partitions.closing.pop() {
+            self.let_go(ring, fd);
+        }
         while let Some((slot, grant)) = self.scheduler.pop(self.now) {
             let ticket = &mut self.tickets[slot as usize];
             ticket.is_slice &= grant.is_some();
@@ -155,6 +167,7 @@ impl Op {
                 Purpose::Background => Class::Upkeep,
                 Purpose::Check => Class::Background,
             },
+            Self::Dir(job) if job.shrinks() => Class::Freeing,
             _ => Class::Upkeep,
         };
         let whole = |lane, bytes| Some(Demand { lane, class, bytes, is_divisible: false });
@@ -167,6 +180,7 @@ impl Op {
                 _ if job.flushes() => return whole(Lane::Writes, SMALL_BYTES),
                 _ => return None,
             },
+            Self::Dir(job) if job.shrinks() => usize::MAX,
             Self::WriteBack(back) => return whole(Lane::Writes, back.len as usize),
             _ if self.is_slow() => return whole(Lane::Writes, SMALL_BYTES),
             _ => return None,

@@ -22,7 +22,7 @@ use rustix::fs::{Mode, OFlags};
 use super::Fd;
 use super::uncached::Uncached;
 use crate::ids::{Map, PartitionId};
-use crate::log::disk::{DiskError, FileName, FolderName, SegmentName};
+use crate::log::disk::{DiskError, FileName, FolderName};
 use crate::reactor::lifecycle::StartError;
 
 /// The shard starts kernel writeback of a file each time this many bytes have been written to it. This cuts the tail
@@ -32,7 +32,7 @@ use crate::reactor::lifecycle::StartError;
 const WRITE_BACK_BYTES: u64 = 1024 * 1024;
 
 pub(in crate::reactor::uring) struct Partitions {
-    path: PathBuf,
+    pub path: PathBuf,
     pub dir: OwnedFd,
     pub uncached: Uncached,
     open: Map<FileName, Open>,
@@ -52,6 +52,8 @@ pub(in crate::reactor::uring) struct Partitions {
     pub evicted: u64,
     /// The files of which a slice is being flushed for the disk scheduler.
     pub slice_flushes: Vec<FileName>,
+    /// The descriptors that have left the cache in this turn. Closing them may sleep, so the ring does it.
+    pub closing: Vec<Fd>,
 }
 
 struct Open {
@@ -111,6 +113,7 @@ impl Partitions {
             lasting: BTreeSet::new(),
             evicted: 0,
             slice_flushes: Vec::new(),
+            closing: Vec::new(),
         })
     }
 
@@ -142,6 +145,7 @@ impl Partitions {
     /// meantime, the already cached descriptor is returned instead.
     pub fn opened(&mut self, file: FileName, fd: Fd) -> Fd {
         if let Some(open) = self.find(file) {
+            self.closing.push(fd);
             return open;
         }
         self.close_unused(self.open_max.saturating_sub(1));
@@ -161,11 +165,16 @@ impl Partitions {
 
     /// Closes clean, unused files until at most `most` files are open, or until no such file is left.
     fn close_unused(&mut self, most: usize) {
-        while self.open.len() > most && self.close_one() {}
+        while self.open.len() > most && self.evict_one() {}
     }
 
-    /// Closes the least recently used file that is clean and unused. Returns whether there was one.
+    /// Frees a descriptor at once, for a shard that has none left. Returns whether it could.
     pub(super) fn close_one(&mut self) -> bool {
+        self.evict_one() && self.closing.pop().is_some()
+    }
+
+    /// Evicts the least recently used file that is clean and unused. Returns whether there was one.
+    fn evict_one(&mut self) -> bool {
         let Some(file) = self.unused(&self.clean) else { return false };
         self.remove(file);
         self.evicted += 1;
@@ -173,7 +182,7 @@ impl Partitions {
     }
 
     pub(super) fn open_count(&self) -> usize {
-        self.open.len()
+        self.open.len() + self.closing.len()
     }
 
     /// Returns the least recently used file in `by_use` that no operation uses.
@@ -186,6 +195,7 @@ impl Partitions {
             self.clean.remove(&open.last_use);
             self.dirty.remove(&open.last_use);
             self.leaving -= usize::from(open.is_leaving);
+            self.closing.push(open.fd);
         }
     }
 
@@ -312,52 +322,7 @@ impl Partitions {
         }
     }
 
-    /// Returns the names of the entries in a partition's folder. The list is empty if the folder is missing. This call
-    /// blocks.
-    pub fn names(&self, partition: PartitionId) -> io::Result<Vec<String>> {
-        let entries = match fs::read_dir(self.folder(partition)) {
-            Ok(entries) => entries,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(e) => return Err(e),
-        };
-        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
-    }
-
-    /// Returns the partition's files with their sizes in bytes, and
-    /// deletes all other files in its folder. This call blocks.
-    pub fn list_folder(&self, partition: PartitionId) -> io::Result<Vec<(FileName, u64)>> {
-        let folder = self.folder(partition);
-        let entries = match fs::read_dir(&folder) {
-            Ok(entries) => entries,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(e) => return Err(e),
-        };
-        let mut files = Vec::new();
-        for entry in entries {
-            let entry = entry?;
-            let name = entry.file_name();
-            match name.to_str().and_then(|name| parse(partition, name)) {
-                Some(file) => files.push((file, entry.metadata()?.len())),
-                None if entry.file_type()?.is_dir() => {}
-                None => fs::remove_file(entry.path())?,
-            }
-        }
-        files.sort_unstable();
-        Ok(files)
-    }
-
-    /// Returns the partitions that have a folder. This call blocks.
-    pub fn list(&self) -> io::Result<Vec<PartitionId>> {
-        let mut found = Vec::new();
-        for entry in fs::read_dir(&self.path)? {
-            let name = entry?.file_name();
-            found.extend(name.to_str().and_then(FolderName::parse).map(|folder| folder.0));
-        }
-        found.sort_unstable();
-        Ok(found)
-    }
-
-    fn folder(&self, partition: PartitionId) -> PathBuf {
+    pub fn folder(&self, partition: PartitionId) -> PathBuf {
         self.path.join(FolderName(partition).to_string())
     }
 }
@@ -370,21 +335,12 @@ pub(super) fn folder_of(file: FileName) -> Option<PartitionId> {
     }
 }
 
-fn parse(partition: PartitionId, name: &str) -> Option<FileName> {
-    let (stem, suffix) = name.rsplit_once('.')?;
-    let segment = SegmentName::parse(partition, stem)?;
-    match suffix {
-        "log" => Some(FileName::Segment(segment)),
-        "index" => Some(FileName::Index(segment)),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::no_file;
     use super::*;
     use crate::ids::{Offset, PartitionIndex, TopicId};
+    use crate::log::disk::SegmentName;
 
     fn file(base: u64) -> FileName {
         let partition = PartitionId { topic: TopicId(1), index: PartitionIndex(0) };

@@ -55,6 +55,11 @@ impl Read {
         }
     }
 
+    /// Whether the read leaves nothing in the page cache, so that the kernel must not read ahead for it.
+    pub fn is_uncached(&self) -> bool {
+        self.is_direct() || (self.op.purpose() == Purpose::Replica && self.room >= LARGE_BYTES_MIN)
+    }
+
     pub fn unread(&self) -> usize {
         self.room - self.done
     }

@@ -42,12 +42,14 @@ pub(super) enum Class {
     CatchUp,
     /// Moves to segments, checkpoints and removals. Producers are slowed down if these fall far behind.
     Upkeep,
+    /// Freeing the blocks of removed files, which has to keep up with the writes.
+    Freeing,
     /// Zeros for new journal files, compaction, scrubbing and the rewriting of damaged segments.
     Background,
 }
 
 /// The deadline of each class, in target times.
-const PATIENCE: [u32; 5] = [0, 0, 2, 3, 16];
+const PATIENCE: [u32; 6] = [0, 0, 2, 3, 3, 16];
 
 /// Reads have a window of their own, since most come from the page cache and no flush has to cover them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -243,7 +245,8 @@ impl Scheduler {
             let bytes = if demand.is_divisible { demand.bytes.min(window) } else { demand.bytes };
             let add = |taken| (taken == 0 || taken + bytes <= window).then_some(taken + bytes);
             let before = self.device.in_flight[lane as usize].fetch_update(Relaxed, Relaxed, add).ok()?;
-            let is_telling = demand.is_divisible && before + bytes >= window / 2 && !self.is_window_fixed;
+            let is_write = demand.is_divisible && demand.class != Class::Freeing;
+            let is_telling = is_write && before + bytes >= window / 2 && !self.is_window_fixed;
             grant = Some(Grant { bytes, lane, timed: is_telling.then_some(now) });
         }
         let next = self.deadline(now, class);

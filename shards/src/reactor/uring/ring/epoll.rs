@@ -102,7 +102,7 @@ impl Epoll {
     pub fn new(file_cores: Option<CpuSet>) -> io::Result<Self> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         let timer = rustix::time::timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
-        let files = FileThreads::new(file_cores)?;
+        let files = FileThreads::new(file_cores, None)?;
         register(&epoll, timer.as_fd(), TIMER)?;
         register(&epoll, files.doorbell().as_fd(), Tag::WOKEN)?;
         Ok(Self {

@@ -1,4 +1,5 @@
-//! The threads that make one shard's file calls where there is no io_uring.
+//! The threads that make one shard's file calls: all of them with epoll, and with io_uring those that it lacks or that
+//! copy much.
 //!
 //! Each [`Pool`] begins with one thread, and gains another whenever it has more calls than threads, up to
 //! [`THREADS_MAX`]. Calls and results travel in lock-free queues, and only a sleeper is woken (`bell.rs`).
@@ -37,7 +38,9 @@ struct Queues {
     jobs: [ArrayQueue<Job>; POOLS.len()],
     done: ArrayQueue<(Pool, Completion)>,
     /// Wakes the shard.
-    doorbell: Doorbell,
+    doorbell: Arc<Doorbell>,
+    /// Whether the shard may go to sleep without a last look at `done`, so that each completion has to wake it.
+    always_wakes: bool,
     is_closed: AtomicBool,
 }
 
@@ -58,11 +61,13 @@ pub(super) struct FileThreads {
 }
 
 impl FileThreads {
-    pub fn new(cores: Option<CpuSet>) -> io::Result<Self> {
+    /// Completions signal the `shard`'s doorbell, or else ring one of their own.
+    pub fn new(cores: Option<CpuSet>, shard: Option<Arc<Doorbell>>) -> io::Result<Self> {
         let queues = Queues {
             jobs: POOLS.map(|_| ArrayQueue::new(IN_FLIGHT_MAX)),
             done: ArrayQueue::new(POOLS.len() * IN_FLIGHT_MAX),
-            doorbell: Doorbell::new()?,
+            always_wakes: shard.is_some(),
+            doorbell: shard.map_or_else(|| Doorbell::new().map(Arc::new), Ok)?,
             is_closed: AtomicBool::new(false),
         };
         let mut threads = Self { queues: Arc::new(queues), pools: Default::default(), cores };
@@ -165,7 +170,7 @@ fn work(queues: &Queues, pool: Pool, bell: &Bell) {
                 .done
                 .push((pool, Completion::last(tag, result)))
                 .expect("the queue holds all calls in flight");
-            queues.doorbell.ring();
+            if queues.always_wakes { queues.doorbell.wake() } else { queues.doorbell.ring() }
         } else if bell.may_sleep(|| jobs.is_empty()) {
             thread::park();
             bell.up();

@@ -17,14 +17,17 @@ mod uring;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
+use std::sync::Arc;
 use std::time::Duration;
 
 use io_uring::types::BufRingEntry;
 use rustix::thread::CpuSet;
 
 use crate::reactor::lifecycle::StartError;
+use crate::reactor::mailbox::Doorbell;
 use epoll::Epoll;
-pub(super) use operation::{FILE_MODE, FileCall, Operation, PathAt, Pool, SocketCall};
+use file_threads::FileThreads;
+pub(super) use operation::{Blocking, FILE_MODE, FileCall, Operation, PathAt, Pool, SocketCall};
 use uring::Uring;
 
 /// The kernel interface through which shards do their I/O.
@@ -176,6 +179,8 @@ pub(super) struct Ring {
     pub counters: RingCounters,
     /// Bytes of the sends that the next [`Self::enter`] will copy.
     pub send_bytes: usize,
+    /// The most that it will copy into large frames.
+    pub recv_bytes: usize,
 }
 
 #[expect(clippy::large_enum_variant, reason = "a shard has one, and io_uring is spared the indirection")]
@@ -189,17 +194,26 @@ enum Inner {
 /// # Errors
 /// Fails if the kernel is too old, or if io_uring is denied by the kernel or a seccomp filter.
 pub fn check_host() -> Result<(), StartError> {
-    Uring::new(KernelUse::Oldest, Sleep::InRing).map(drop)
+    uring::set_up(KernelUse::Oldest, Sleep::InRing).map(drop)
 }
 
 impl Ring {
-    /// Sets up a ring on io_uring. Only the calling thread may use it.
+    /// Sets up a ring on io_uring. Only the calling thread may use it. File calls run on `file_cores`, and some
+    /// announce their completion only through the shard's `doorbell`.
     ///
     /// # Errors
     ///
     /// Fails if the kernel is too old, denies io_uring, or lacks memory.
-    pub fn uring(kernel_use: KernelUse, sleep: Sleep) -> Result<Self, StartError> {
-        let (uring, offered) = Uring::new(kernel_use, sleep)?;
+    pub fn uring(
+        kernel_use: KernelUse,
+        sleep: Sleep,
+        file_cores: Option<CpuSet>,
+        doorbell: Arc<Doorbell>,
+    ) -> Result<Self, StartError> {
+        let (uring, offered) = uring::set_up(kernel_use, sleep)?;
+        let threads =
+            FileThreads::new(file_cores, Some(doorbell)).map_err(|error| StartError::Resources { error })?;
+        let uring = Uring::new(uring, kernel_use, threads, file_cores);
         Ok(Self::new(Inner::Uring(uring), offered, kernel_use))
     }
 
@@ -218,7 +232,7 @@ impl Ring {
             KernelUse::Newest => offered,
             KernelUse::Oldest => Kernel::default(),
         };
-        Self { inner, kernel, counters: RingCounters::default(), send_bytes: 0 }
+        Self { inner, kernel, counters: RingCounters::default(), send_bytes: 0, recv_bytes: 0 }
     }
 
     /// Returns the descriptor that other shards name in [`Operation::Wake`].
@@ -324,7 +338,7 @@ impl Ring {
             Inner::Uring(uring) => uring.enter(wait, &mut self.counters),
             Inner::Epoll(epoll) => epoll.enter(wait, &mut self.counters),
         }
-        self.send_bytes = 0;
+        (self.send_bytes, self.recv_bytes) = (0, 0);
     }
 
     /// Submits the queued operations if the kernel will attempt a file call among them on this thread. It may sleep in
@@ -344,6 +358,14 @@ impl Ring {
         }
         self.counters.completions += (into.len() - before) as u64;
     }
+}
+
+/// Returns how much the next send or receive may copy, if those before it in this turn copy `taken` bytes. The kernel
+/// copies on this core, so each gets half of what is left of the turn's budget, and a piece in any case.
+pub(super) fn share_of_turn(taken: usize) -> usize {
+    const TURN_BYTES: usize = 1024 * 1024;
+    const PIECE_MIN: usize = 64 * 1024;
+    (TURN_BYTES.saturating_sub(taken) / 2).max(PIECE_MIN)
 }
 
 /// Whether the error is transient, so that the operation should be retried.

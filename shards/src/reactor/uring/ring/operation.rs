@@ -52,7 +52,6 @@ pub enum SocketCall {
 /// A call that may wait for the disk.
 #[derive(Clone, Copy, Debug)]
 pub enum FileCall {
-    Nop,
     Open(PathAt, OFlags),
     Close(RawFd),
     /// `flags` are the `RWF_*` flags, here and in `Writev`.
@@ -89,10 +88,12 @@ pub enum FileCall {
         position: u64,
         len: u32,
     },
-    /// Drops a file from the page cache.
-    Uncache(RawFd),
+    /// Truncates a file to `len` bytes, if it is longer.
+    Shorten {
+        fd: RawFd,
+        len: u64,
+    },
     Mkdir(PathAt),
-    Rmdir(PathAt),
     Link {
         from: PathAt,
         to: PathAt,
@@ -103,6 +104,12 @@ pub enum FileCall {
         to: PathAt,
     },
     Unlink(PathAt),
+    Run(*mut dyn Blocking),
+}
+
+/// Work on files that takes several system calls.
+pub trait Blocking: Send {
+    fn run(&mut self) -> std::io::Result<()>;
 }
 
 /// A path relative to an open directory.
@@ -118,7 +125,7 @@ impl PathAt {
     }
 }
 
-/// Which threads make a [`FileCall`] where there is no io_uring. A call never waits behind those of another pool.
+/// Which threads make a [`FileCall`] that io_uring does not. A call never waits behind those of another pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Pool {
     /// The journal's writes and flushes, and the steps that give it files.

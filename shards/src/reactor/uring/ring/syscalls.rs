@@ -1,4 +1,4 @@
-//! Operations as plain system calls, for the epoll back end. Results are as in a completion: an error is a negative errno.
+//! Operations as plain system calls, for epoll and the threads for files. Results are as in a completion: an error is a negative errno.
 
 #![expect(unsafe_code, reason = "driver: operations carry raw addresses")]
 
@@ -43,7 +43,6 @@ pub(super) unsafe fn on_file(call: FileCall) -> i32 {
     // SAFETY: the caller answers for the descriptors and the memory. An `IoSlice` has the layout of an `iovec`.
     unsafe {
         match call {
-            FileCall::Nop => 0,
             FileCall::Open(at, flags) => {
                 let flags = (flags | OFlags::CLOEXEC).bits().cast_signed();
                 or_errno(libc::openat(at.dir, at.path, flags, FILE_MODE))
@@ -76,16 +75,27 @@ pub(super) unsafe fn on_file(call: FileCall) -> i32 {
                 let start = position.cast_signed();
                 or_errno(libc::sync_file_range(fd, start, len.into(), libc::SYNC_FILE_RANGE_WRITE))
             }
-            FileCall::Uncache(fd) => -libc::posix_fadvise(fd, 0, 0, libc::POSIX_FADV_DONTNEED),
+            FileCall::Shorten { fd, len } => ended(shorten(BorrowedFd::borrow_raw(fd), len)),
             FileCall::Mkdir(at) => or_errno(libc::mkdirat(at.dir, at.path, FOLDER_MODE)),
-            FileCall::Rmdir(at) => or_errno(libc::unlinkat(at.dir, at.path, libc::AT_REMOVEDIR)),
             FileCall::Link { from, to, flags } => {
                 or_errno(libc::linkat(from.dir, from.path, to.dir, to.path, flags))
             }
             FileCall::Rename { from, to } => or_errno(libc::renameat(from.dir, from.path, to.dir, to.path)),
             FileCall::Unlink(at) => or_errno(libc::unlinkat(at.dir, at.path, 0)),
+            FileCall::Run(work) => ended((*work).run()),
         }
     }
+}
+
+fn shorten(fd: BorrowedFd<'_>, len: u64) -> io::Result<()> {
+    if rustix::fs::fstat(fd)?.st_size.cast_unsigned() > len {
+        rustix::fs::ftruncate(fd, len)?;
+    }
+    Ok(())
+}
+
+fn ended(result: io::Result<()>) -> i32 {
+    result.map_or_else(|error| -error.raw_os_error().unwrap_or(libc::EIO), |()| 0)
 }
 
 /// Converts what a function of libc has returned. Linux transfers less than 2 GiB in one call, so counts fit.

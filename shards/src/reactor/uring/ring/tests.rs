@@ -20,7 +20,12 @@ fn epoll() -> Ring {
 }
 
 fn rings() -> impl Iterator<Item = Ring> {
-    let uring = Ring::uring(KernelUse::Newest, Sleep::InRing);
+    let uring = Ring::uring(
+        KernelUse::Newest,
+        Sleep::InRing,
+        None,
+        crate::reactor::mailbox::Doorbell::new().unwrap().into(),
+    );
     // The test harness would swallow `eprintln!`.
     let say = |why: &StartError| writeln!(io::stderr(), "left out on io_uring: {why}").unwrap();
     uring.inspect_err(say).into_iter().chain([epoll()])
@@ -99,7 +104,7 @@ fn the_journal_and_sockets_go_on_while_all_other_file_calls_block() {
     let mut ring = std::mem::ManuallyDrop::new(epoll());
     let blocked = 10 * file_threads::THREADS_MAX;
     let calls = [(open, Pool::Reads), (open, Pool::Background)].repeat(blocked);
-    for (call, pool) in calls.into_iter().chain([(FileCall::Nop, Pool::Journal)]) {
+    for (call, pool) in calls.into_iter().chain([(FileCall::Fsync(-1), Pool::Journal)]) {
         // SAFETY: the path outlives the completions.
         unsafe { ring.push(Operation::File(call, pool), Tag::slot(Kind::Disk, pool as u32)) };
     }

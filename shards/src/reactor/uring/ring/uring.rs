@@ -7,11 +7,13 @@ use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 
 use io_uring::types::{BufRingEntry, Fd, FsyncFlags, SubmitArgs, Timespec};
-use io_uring::{IoUring, Probe, cqueue, opcode, squeue};
+use io_uring::{EnterFlags, IoUring, Probe, cqueue, opcode, squeue};
 use rustix::fs::OFlags;
+use rustix::thread::CpuSet;
 
+use super::file_threads::FileThreads;
 use super::operation::{FILE_MODE, FOLDER_MODE, FileCall, Operation, SocketCall};
-use super::{Completion, Kernel, KernelUse, RingCounters, Sleep, Tag, Wait};
+use super::{Completion, Kernel, KernelUse, Kind, RingCounters, Sleep, Tag, Wait};
 use crate::reactor::lifecycle::StartError;
 use crate::refusals::Feature;
 
@@ -24,7 +26,7 @@ const SUBMISSIONS: u32 = 1024;
 const COMPLETIONS: u32 = 8192;
 
 /// The operations for which this driver has no fallback. Linux 5.15 is the first to have them all.
-const NEEDED: [u8; 18] = [
+const NEEDED: [u8; 17] = [
     opcode::Accept::CODE,
     opcode::AsyncCancel::CODE,
     opcode::Close::CODE,
@@ -42,11 +44,12 @@ const NEEDED: [u8; 18] = [
     opcode::Timeout::CODE,
     opcode::UnlinkAt::CODE,
     opcode::Write::CODE,
-    opcode::Writev::CODE,
 ];
 
 /// The largest number of kernel threads that execute blocking file operations of one ring.
 const WORKERS_MAX: u32 = 64;
+
+const LARGE_READ_BYTES: u32 = 64 * 1024;
 
 /// The buffer group id of the provided buffers. Each io_uring has only this one group.
 const GROUP: u16 = 0;
@@ -58,17 +61,47 @@ pub(super) struct Uring {
     backlog: VecDeque<squeue::Entry>,
     /// Whether the next submission has a file call that does not go straight to a worker.
     pub has_inline_file_call: bool,
+    file_calls_in_flight: usize,
+    /// The flags of a wait without any file call. The kernel would count it as waiting for I/O (until Linux 6.15 it does).
+    idle_flags: EnterFlags,
+    threads: FileThreads,
+}
+
+/// Creates an io_uring that this driver can work with.
+pub(super) fn set_up(kernel_use: KernelUse, sleep: Sleep) -> Result<(IoUring, Kernel), StartError> {
+    let uring = build(kernel_use, sleep)?;
+    let offered = probe(&uring)?;
+    // A seccomp filter may allow the setup and still deny this call.
+    uring.submit().map_err(start_error)?;
+    Ok((uring, offered))
 }
 
 impl Uring {
-    pub fn new(kernel_use: KernelUse, sleep: Sleep) -> Result<(Self, Kernel), StartError> {
-        let uring = build(kernel_use, sleep)?;
-        let offered = probe(&uring)?;
-        // A seccomp filter may allow the setup and still deny this call.
-        uring.submit().map_err(start_error)?;
+    pub fn new(
+        uring: IoUring,
+        kernel_use: KernelUse,
+        threads: FileThreads,
+        file_cores: Option<CpuSet>,
+    ) -> Self {
         // A refusal only leaves the kernel's own bound in place.
         let _ = uring.submitter().register_iowq_max_workers(&mut [WORKERS_MAX, WORKERS_MAX]);
-        Ok((Self { uring, backlog: VecDeque::new(), has_inline_file_call: false }, offered))
+        if let Some(cores) = file_cores {
+            // On older kernels, workers would run on other shards' cores too.
+            let _ = uring.submitter().register_iowq_aff(&to_libc(&cores));
+        }
+        let mut idle_flags = EnterFlags::GETEVENTS;
+        idle_flags.set(
+            EnterFlags::NO_IOWAIT,
+            kernel_use == KernelUse::Newest && uring.params().is_feature_no_iowait(),
+        );
+        Self {
+            uring,
+            backlog: VecDeque::new(),
+            has_inline_file_call: false,
+            file_calls_in_flight: 0,
+            idle_flags,
+            threads,
+        }
     }
 
     pub fn fd(&self) -> RawFd {
@@ -97,9 +130,14 @@ impl Uring {
     /// As for [`super::Ring::push`].
     #[inline]
     pub unsafe fn push(&mut self, operation: Operation, tag: Tag) {
-        if let Operation::File(call, _) = operation {
-            self.has_inline_file_call |= !matches!(call, FileCall::Fsync(_) | FileCall::Fdatasync(_));
+        if let Operation::File(call, pool) | Operation::FileOnWorker(call, pool) = operation
+            && needs_thread(call)
+        {
+            // SAFETY: the caller answers for the call's memory.
+            return unsafe { self.threads.push(call, pool, tag) };
         }
+        self.file_calls_in_flight += usize::from(tag.kind == Kind::Disk);
+        self.has_inline_file_call |= matches!(operation, Operation::File(..));
         // SAFETY: the caller answers for the operation's memory.
         unsafe { self.push_entry(entry(operation), tag) };
     }
@@ -132,7 +170,7 @@ impl Uring {
     }
 
     pub fn has_submissions(&mut self) -> bool {
-        !self.backlog.is_empty() || !self.uring.submission().is_empty()
+        !self.backlog.is_empty() || !self.uring.submission().is_empty() || self.threads.has_submissions()
     }
 
     pub fn has_completions(&mut self) -> bool {
@@ -141,6 +179,7 @@ impl Uring {
 
     pub fn enter(&mut self, wait: Wait, counters: &mut RingCounters) {
         self.has_inline_file_call = false;
+        self.threads.submit();
         self.fill();
         let queued = {
             let queue = self.uring.submission();
@@ -154,12 +193,18 @@ impl Uring {
         }
         let submitter = self.uring.submitter();
         let wait = if self.backlog.is_empty() { wait } else { Wait::No };
+        let flags = if self.file_calls_in_flight == 0 { self.idle_flags } else { EnterFlags::GETEVENTS };
         let entered = match wait {
             Wait::No => submitter.submit(),
-            Wait::Forever => submitter.submit_and_wait(1),
+            // SAFETY: the call has no argument in memory.
+            Wait::Forever => unsafe {
+                submitter.enter::<libc::sigset_t>(queued as u32, 1, flags.bits(), None)
+            },
             Wait::AtMost(time) => {
-                let time = Timespec::new().sec(time.as_secs()).nsec(time.subsec_nanos());
-                submitter.submit_with_args(1, &SubmitArgs::new().timespec(&time))
+                let time = Timespec::from(time);
+                let (args, flags) = (SubmitArgs::new().timespec(&time), flags | EnterFlags::EXT_ARG);
+                // SAFETY: `SubmitArgs` is what `EXT_ARG` announces, and lives until the call returns.
+                unsafe { submitter.enter(queued as u32, 1, flags.bits(), Some(&args)) }
             }
         };
         counters.enters += 1;
@@ -181,12 +226,38 @@ impl Uring {
     }
 
     pub fn reap(&mut self, into: &mut VecDeque<Completion>) {
-        into.extend(self.uring.completion().map(|c| Completion {
-            tag: Tag::from_bits(c.user_data()),
-            result: c.result(),
-            more: cqueue::more(c.flags()),
-            buffer: cqueue::buffer_select(c.flags()),
+        into.extend(self.uring.completion().map(|c| {
+            let tag = Tag::from_bits(c.user_data());
+            self.file_calls_in_flight -= usize::from(tag.kind == Kind::Disk);
+            Completion {
+                tag,
+                result: c.result(),
+                more: cqueue::more(c.flags()),
+                buffer: cqueue::buffer_select(c.flags()),
+            }
         }));
+        self.threads.reap(into);
+    }
+}
+
+/// Whether io_uring lacks the call, or the call may copy much. Newer kernels keep the workers of a pinned thread on its
+/// core, while the shard's own threads can use a spare one.
+fn needs_thread(call: FileCall) -> bool {
+    match call {
+        FileCall::Read { len, .. } => len > LARGE_READ_BYTES,
+        FileCall::Writev { .. } | FileCall::Shorten { .. } | FileCall::Run(_) => true,
+        _ => false,
+    }
+}
+
+fn to_libc(cores: &CpuSet) -> libc::cpu_set_t {
+    // SAFETY: all zeros is an empty set, and both kinds of set have room for `MAX_CPU` cores.
+    unsafe {
+        let mut set = std::mem::zeroed();
+        (0..CpuSet::MAX_CPU)
+            .filter(|&core| cores.is_set(core))
+            .for_each(|core| libc::CPU_SET(core, &mut set));
+        set
     }
 }
 
@@ -222,7 +293,6 @@ fn socket_entry(fd: Fd, call: SocketCall) -> squeue::Entry {
 
 fn file_entry(call: FileCall) -> squeue::Entry {
     match call {
-        FileCall::Nop => opcode::Nop::new().build(),
         FileCall::Open(at, flags) => {
             let flags = (flags | OFlags::CLOEXEC).bits().cast_signed();
             opcode::OpenAt::new(Fd(at.dir), at.path).flags(flags).mode(FILE_MODE).build()
@@ -234,9 +304,6 @@ fn file_entry(call: FileCall) -> squeue::Entry {
         FileCall::Write { fd, from, len, position } => {
             opcode::Write::new(Fd(fd), from, len).offset(position).build()
         }
-        FileCall::Writev { fd, vectors, count, position, flags } => {
-            opcode::Writev::new(Fd(fd), vectors, count).offset(position).rw_flags(flags).build()
-        }
         FileCall::Fsync(fd) => opcode::Fsync::new(Fd(fd)).build(),
         FileCall::Fdatasync(fd) => opcode::Fsync::new(Fd(fd)).flags(FsyncFlags::DATASYNC).build(),
         FileCall::Fallocate { fd, len, mode } => opcode::Fallocate::new(Fd(fd), len).mode(mode).build(),
@@ -244,9 +311,7 @@ fn file_entry(call: FileCall) -> squeue::Entry {
             .offset(position)
             .flags(libc::SYNC_FILE_RANGE_WRITE)
             .build(),
-        FileCall::Uncache(fd) => opcode::Fadvise::new(Fd(fd), 0, libc::POSIX_FADV_DONTNEED).build(),
         FileCall::Mkdir(at) => opcode::MkDirAt::new(Fd(at.dir), at.path).mode(FOLDER_MODE).build(),
-        FileCall::Rmdir(at) => opcode::UnlinkAt::new(Fd(at.dir), at.path).flags(libc::AT_REMOVEDIR).build(),
         FileCall::Link { from, to, flags } => {
             opcode::LinkAt::new(Fd(from.dir), from.path, Fd(to.dir), to.path).flags(flags).build()
         }
@@ -254,6 +319,9 @@ fn file_entry(call: FileCall) -> squeue::Entry {
             opcode::RenameAt::new(Fd(from.dir), from.path, Fd(to.dir), to.path).build()
         }
         FileCall::Unlink(at) => opcode::UnlinkAt::new(Fd(at.dir), at.path).build(),
+        FileCall::Writev { .. } | FileCall::Shorten { .. } | FileCall::Run(_) => {
+            unreachable!("threads make these calls")
+        }
     }
 }
 
@@ -345,7 +413,7 @@ impl Kernel {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Kind, SLOT_BITS};
+    use super::super::SLOT_BITS;
     use super::*;
 
     #[test]

@@ -1,0 +1,103 @@
+//! Steps for which io_uring has no operation. They run on the shard's threads for files.
+
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Advice, Mode, OFlags};
+
+use super::super::ring::Blocking;
+use super::removal::unless_missing;
+use crate::ids::PartitionId;
+use crate::log::disk::{FileName, FolderName, SegmentName};
+
+/// Finds the partitions that have a folder.
+pub(super) struct ListFolders {
+    pub path: PathBuf,
+    pub found: Vec<PartitionId>,
+}
+
+impl Blocking for ListFolders {
+    fn run(&mut self) -> io::Result<()> {
+        self.found.clear();
+        for entry in fs::read_dir(&self.path)? {
+            let name = entry?.file_name();
+            self.found.extend(name.to_str().and_then(FolderName::parse).map(|folder| folder.0));
+        }
+        self.found.sort_unstable();
+        Ok(())
+    }
+}
+
+/// Finds a partition's files with their sizes in bytes, and deletes all other files in its folder.
+pub(super) struct ListFolder {
+    pub path: PathBuf,
+    pub partition: PartitionId,
+    pub found: Vec<(FileName, u64)>,
+}
+
+impl Blocking for ListFolder {
+    fn run(&mut self) -> io::Result<()> {
+        self.found.clear();
+        for entry in unless_missing(fs::read_dir(&self.path).map(Some))?.into_iter().flatten() {
+            // A file may be removed during the listing.
+            unless_missing(self.add(&entry?))?;
+        }
+        self.found.sort_unstable();
+        Ok(())
+    }
+}
+
+impl ListFolder {
+    fn add(&mut self, entry: &fs::DirEntry) -> io::Result<()> {
+        match entry.file_name().to_str().and_then(|name| parse(self.partition, name)) {
+            Some(file) => self.found.push((file, entry.metadata()?.len())),
+            None if entry.file_type()?.is_dir() => {}
+            None => fs::remove_file(entry.path())?,
+        }
+        Ok(())
+    }
+}
+
+fn parse(partition: PartitionId, name: &str) -> Option<FileName> {
+    let (stem, suffix) = name.rsplit_once('.')?;
+    let segment = SegmentName::parse(partition, stem)?;
+    match suffix {
+        "log" => Some(FileName::Segment(segment)),
+        "index" => Some(FileName::Index(segment)),
+        _ => None,
+    }
+}
+
+/// Gives a file a name in the journal's folder, so that it can be overwritten. Fails with `EMLINK` if the file has
+/// another hard link, or not the expected size.
+pub(super) struct Reuse {
+    pub from: PathBuf,
+    pub to: PathBuf,
+    pub size: Option<u64>,
+    /// If set, the file is also opened with these flags.
+    pub flags: Option<OFlags>,
+    pub opened: Option<OwnedFd>,
+}
+
+impl Blocking for Reuse {
+    fn run(&mut self) -> io::Result<()> {
+        let found = fs::metadata(&self.from)?;
+        if found.nlink() != 1 || self.size.is_some_and(|size| size != found.len()) {
+            return Err(io::Error::from_raw_os_error(libc::EMLINK));
+        }
+        fs::rename(&self.from, &self.to)?;
+        // After a failure, the first write opens the file.
+        self.opened = self.flags.and_then(|flags| open_uncached(&self.to, flags).ok());
+        Ok(())
+    }
+}
+
+/// Consumers may have read the file as a segment. A direct write would have to drop their pages first.
+fn open_uncached(path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
+    let fd = rustix::fs::open(path, flags, Mode::empty())?;
+    rustix::fs::fadvise(&fd, 0, None, Advice::DontNeed)?;
+    Ok(fd)
+}
