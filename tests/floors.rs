@@ -142,7 +142,7 @@ const IMPURE: [&[&str]; 19] = [
 ];
 
 /// The only files that may contain `unsafe`.
-const UNSAFE_FILES: [&str; 21] = [
+const UNSAFE_FILES: [&str; 22] = [
     "shards/src/reactor/glommio/eventfd.rs",
     "shards/src/reactor/uring/guest.rs",
     "shards/src/reactor/uring/accept.rs",

@@ -462,6 +462,8 @@ fn the_manual_lists_every_metric() {
     shard.flush_latency = latencies(&[100]);
     shard.turn_times = latencies(&[100]);
     shard.stalls.turn_times = latencies(&[100]);
+    shard.stalls.journal_writes = latencies(&[100]);
+    shard.stalls.held_answers.insert("backlog", latencies(&[100]).unwrap());
     shard.stalls.by_cause = vec![(highwater_shards::observation::StallCause::Work, 1)];
     shard.handoff_pauses = latencies(&[100]);
     let text = render_now(&snapshot)

@@ -61,7 +61,9 @@ impl Journal {
             Err(e) => return Err(failed(e.into())),
         };
         rustix::fs::unlinkat(&dir, &*probe, rustix::fs::AtFlags::empty()).map_err(|e| failed(e.into()))?;
-        Ok(Self { path: path.to_owned(), dir, direct, uncached: Uncached::default() })
+        // An embedding program may change its working directory.
+        let path = std::path::absolute(path).map_err(failed)?;
+        Ok(Self { path, dir, direct, uncached: Uncached::default() })
     }
 
     /// Returns the flags with which a file of the journal is opened.

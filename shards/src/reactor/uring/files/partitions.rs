@@ -100,7 +100,7 @@ impl Partitions {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let dir = rustix::fs::open(path, flags, Mode::empty()).map_err(|e| failed(e.into()))?;
         Ok(Self {
-            path: path.to_owned(),
+            path: std::path::absolute(path).map_err(failed)?,
             dir,
             uncached: Uncached::default(),
             open: Map::default(),
