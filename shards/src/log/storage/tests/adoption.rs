@@ -1,6 +1,7 @@
 //! Tests of adoption: a full journal file is hard-linked as a segment, and is recycled once that segment is deleted.
 
 use super::rig::{Rig, partition, small_config};
+use crate::batch::BatchBuilder;
 use crate::ids::Offset;
 use crate::log::disk::{FileName, SECTOR, SegmentName};
 use crate::log::journal::Urgency;
@@ -62,11 +63,17 @@ fn after_the_first_file_bulk_is_not_copied() {
 #[test]
 fn a_file_that_several_logs_share_is_read_once_for_all() {
     let mut rig = rig(|_| {});
-    bulk(&mut rig, 3);
+    // A file holds 15 of these, so the logs have the same order in each.
+    let batch = BatchBuilder::new().record(1, None, Some(&[7; 7000])).build();
+    for i in 0..100 {
+        rig.append_batch(i % 3, &batch, Urgency::Sync).unwrap();
+        rig.settle();
+    }
     rig.stop();
     rig.restart();
     rig.recover();
     let files: Vec<_> = adopted(&rig).into_iter().filter(|name| name.partition == partition(1)).collect();
+    assert!(!files.is_empty());
     for index in [0, 2] {
         rig.read_all(rig.storage.slot(partition(index)).unwrap(), Offset::ZERO);
     }
