@@ -54,6 +54,8 @@ struct Job {
     began: Instant,
     /// Whether committed records are set aside, instead of a hole repaired.
     is_aside: bool,
+    /// Whether damage is the reason. A log that is recopied because it was away says nothing about its disk.
+    is_for_damage: bool,
     /// Whether nobody supplied what the segment lacks.
     is_given_up: bool,
     asking: Option<Asking>,
@@ -61,7 +63,7 @@ struct Job {
 
 impl Job {
     fn new(slot: Slot, began: Instant, is_aside: bool) -> Self {
-        Self { slot, began, is_aside, is_given_up: false, asking: None }
+        Self { slot, began, is_aside, is_for_damage: false, is_given_up: false, asking: None }
     }
 }
 
@@ -249,7 +251,8 @@ impl Replication {
         if !has_begun {
             return false;
         }
-        self.repairs.job = Some(Job::new(slot, self.now, false));
+        self.repairs.job =
+            Some(Job { is_for_damage: !self.ends_stale(slot), ..Job::new(slot, self.now, false) });
         let repair = self.repairs.all.get_mut(&slot).expect("the caller found it");
         repair.on_begun(step, &facts(replicas, slot, source));
         // The new segment lowers `cleaned`, since its supplier may have compacted less (rule R58).
@@ -276,8 +279,7 @@ impl Replication {
         if job.is_aside {
             self.on_set_aside(replicas, slot, range, is_done);
         } else {
-            // A log that was only away says nothing about its disk.
-            self.repairs.counts.repairs += u64::from(is_done && !self.ends_stale(slot));
+            self.repairs.counts.repairs += u64::from(is_done && job.is_for_damage);
             let outcome = match is_done {
                 true => Rewritten::Done,
                 false if job.is_given_up => Rewritten::InVain,
