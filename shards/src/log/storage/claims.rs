@@ -117,7 +117,10 @@ pub fn check_homes(
     let mut claims = Claims { files, homes, starts: Vec::new(), all: BTreeMap::new(), left: BTreeSet::new() };
     (0..shards).for_each(|shard| claims.read_checkpoint(ShardId(shard)));
     let has_single = claims.homes.placed.keys().any(|&partition| replicas(partition) == 1);
-    let doubted = claims.doubted(if has_single { PROBE_BYTES / u64::from(shards) } else { 0 });
+    let mut doubted = claims.doubted(if has_single { PROBE_BYTES / u64::from(shards) } else { 0 });
+    // The note of an unfinished handoff may be an older copy, and no other node has what it would cut off.
+    let unfinished = claims.homes.arrivals.iter().filter(|(_, arrival)| arrival.from.is_some());
+    doubted.extend(unfinished.map(|(&partition, _)| partition).filter(|&of| replicas(of) == 1));
     if !doubted.is_empty() {
         for shard in (0..shards).map(ShardId) {
             claims.read_journal(shard, &doubted);
@@ -215,7 +218,24 @@ impl<F: NodeFiles> Claims<'_, F> {
         }
     }
 
+    /// Whether the former owner in the note of a handoff has records that neither the note nor the new owner has.
+    fn has_gone_back(&self, partition: PartitionId) -> bool {
+        let Some(arrival) = self.arrival(partition) else { return false };
+        let Some(former) = arrival.from.and_then(|from| self.all.get(&(partition, from))) else {
+            return false;
+        };
+        let sealed = arrival.state.as_ref().and_then(|bytes| Checkpoint::parse(bytes).ok()?.logs.pop());
+        let of_owner = self.all.get(&(partition, arrival.shard)).copied();
+        let is_behind = |known: Claim| known.end < former.end && known.epoch <= former.epoch;
+        former.kind == Kind::Held
+            && of_owner.is_none_or(|claim| claim.kind != Kind::Dropped)
+            && sealed.iter().map(Claim::of).chain(of_owner).all(is_behind)
+    }
+
     fn decide(&mut self, partition: PartitionId, replicas: usize) {
+        if replicas == 1 && self.has_gone_back(partition) {
+            self.left.insert(partition);
+        }
         let home = self.homes.of(partition).filter(|home| usize::from(home.0) < self.starts.len());
         let (has_note, has_left) =
             (self.homes.arrivals.contains_key(&partition), self.left.contains(&partition));

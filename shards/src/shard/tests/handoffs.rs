@@ -1,7 +1,12 @@
 //! Tests of a partition that moves between shards.
 
+use std::collections::BTreeSet;
+
 use super::*;
-use crate::handoff::{Arrival, Handoff, Mail, Order, Position};
+use crate::handoff::{Arrival, Handoff, Mail, Order};
+use crate::log::disk::{DiskError, FileNo};
+use crate::log::storage::claims::{NodeFiles, check_homes};
+use crate::marks::{self, Branch};
 use crate::repair::Directive;
 
 type Files = BTreeMap<FileName, Vec<u8>>;
@@ -23,8 +28,23 @@ fn rest(rig: &mut Rig) {
     }
 }
 
-/// Takes the control core's part in a handoff of partition 0, and returns where it has arrived in the journal.
-fn hand_off(from: &mut Rig, to: &mut Rig) -> Position {
+fn write(rig: &mut Rig, offset: u64) {
+    let token = rig.append(0, Acks::All, batch("record"));
+    rest(rig);
+    assert_eq!(rig.base(token), Some(offset));
+}
+
+/// The shards of a node share the partitions' folders.
+fn pass_folders(from: &mut Files, to: &mut Files) {
+    to.extend(from.extract_if(.., |file, _| matches!(file, FileName::Segment(_) | FileName::Index(_))));
+}
+
+fn homes_with(note: Arrival) -> Homes {
+    Homes::new([(partition(0), note.shard)].into(), [(partition(0), note)].into())
+}
+
+/// Takes the control core's part in a handoff of partition 0. Returns its note, and the mail with the replica.
+fn send_off(from: &mut Rig, to: &mut Rig) -> (Arrival, Input<Echo>) {
     let handoff = Handoff::new(1, partition(0), (from.shard.config.shard, to.shard.config.shard));
     let order = |rig: &mut Rig, order| {
         rig.outputs.clear();
@@ -35,14 +55,20 @@ fn hand_off(from: &mut Rig, to: &mut Rig) -> Position {
     let Output::Control(ToControl::Handoff(Report::Expecting(_, since))) = order(to, Order::Expect) else {
         panic!("the new shard refuses")
     };
-    order(from, Order::Prepare(since));
+    let Output::Control(ToControl::Handoff(Report::Sealed(_, state))) = order(from, Order::Prepare(since))
+    else {
+        panic!("the old shard refuses")
+    };
     let Output::Mail { mail, .. } = order(from, Order::Leave) else { panic!("the replica stays") };
-    to.files.extend(
-        from.files.extract_if(.., |file, _| matches!(file, FileName::Segment(_) | FileName::Index(_))),
-    );
-    to.handle(Input::Mail(mail));
+    pass_folders(&mut from.files, &mut to.files);
+    (Arrival { shard: handoff.to, since, from: Some(handoff.from), state: Some(state) }, Input::Mail(mail))
+}
+
+fn hand_off(from: &mut Rig, to: &mut Rig) -> Arrival {
+    let (note, mail) = send_off(from, to);
+    to.handle(mail);
     rest(to);
-    since
+    note
 }
 
 /// A replica moves again only once both checkpoints know of its last handoff, so only an older copy has an earlier stay.
@@ -50,11 +76,6 @@ fn hand_off(from: &mut Rig, to: &mut Rig) -> Position {
 #[test]
 fn a_checkpoint_of_an_earlier_stay_is_not_taken_for_the_log_that_has_come_back() {
     let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), Homes::default()));
-    let write = |rig: &mut Rig, offset| {
-        let token = rig.append(0, Acks::All, batch("record"));
-        rest(rig);
-        assert_eq!(rig.base(token), Some(offset));
-    };
     home.assign(0, Some(NODE), 0, PartitionConfig::default());
     write(&mut home, 0);
     home.handle(Input::Control(FromControl::Repair(Directive::Verify)));
@@ -62,7 +83,7 @@ fn a_checkpoint_of_an_earlier_stay_is_not_taken_for_the_log_that_has_come_back()
     let older = home.files[&FileName::Checkpoint].clone();
     hand_off(&mut home, &mut other);
     write(&mut other, 1);
-    let since = hand_off(&mut other, &mut home);
+    let since = hand_off(&mut other, &mut home).since;
     write(&mut home, 2);
     home.files.insert(FileName::Checkpoint, older);
     let (id, shard) = (partition(0), ShardId(0));
@@ -93,4 +114,92 @@ fn a_request_does_not_overtake_one_that_is_on_its_way_to_the_old_owner() {
     assert_eq!(sent(&mut rig), [(from, Token(1))]);
     rig.handle(Input::Mail(ShardMail::Handoff(Mail::Passed(handoff))));
     assert_eq!(sent(&mut rig), [(to, Token(2))]);
+}
+
+#[test]
+fn a_replica_that_arrives_at_a_stopping_shard_is_whole_at_the_next_start() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), Homes::default()));
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut home, 0);
+    let (note, mail) = send_off(&mut home, &mut other);
+    other.handle(Input::Control(FromControl::Stop { deadline: Duration::from_secs(30) }));
+    other.handle(mail);
+    assert!(marks::take().any(|branch| branch == Branch::HandoffMeetsStop));
+    rest(&mut other);
+    assert!(other.shard.stop == Stop::Done);
+    let mut other = start(1, other.files, homes_with(note));
+    other.assign(0, Some(NODE), 1, PartitionConfig::default());
+    write(&mut other, 1);
+    assert_eq!(other.shard.snapshot().repair.replicas, []);
+}
+
+impl NodeFiles for [Files; 2] {
+    fn checkpoint(&mut self, shard: ShardId) -> Option<Bytes> {
+        self[usize::from(shard.0)].get(&FileName::Checkpoint).cloned().map(Bytes::from)
+    }
+
+    fn journal_files(&mut self, shard: ShardId) -> Vec<(FileNo, u64)> {
+        let journals = self[usize::from(shard.0)].iter().filter_map(|(file, bytes)| match file {
+            FileName::Journal(number) => Some((*number, bytes.len() as u64)),
+            _ => None,
+        });
+        journals.collect()
+    }
+
+    fn read_journal(
+        &mut self,
+        shard: ShardId,
+        file: FileNo,
+        position: u64,
+        len: u32,
+    ) -> Result<Bytes, DiskError> {
+        let bytes = &self[usize::from(shard.0)][&FileName::Journal(file)];
+        Ok(bytes.iter().skip(usize::try_from(position).unwrap()).take(len as usize).copied().collect())
+    }
+
+    fn folders(&mut self) -> BTreeSet<PartitionId> {
+        [partition(0)].into()
+    }
+
+    fn has_segments(&mut self, _: PartitionId) -> bool {
+        true
+    }
+}
+
+#[test]
+fn an_older_note_of_a_handoff_does_not_cut_a_single_replica_that_has_gone_back() {
+    for has_state in [true, false] {
+        let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), Homes::default()));
+        home.assign(0, Some(NODE), 0, PartitionConfig::default());
+        write(&mut home, 0);
+        let mut note = hand_off(&mut home, &mut other);
+        note.state.take_if(|_| !has_state);
+        write(&mut other, 1);
+        // The node crashes before the other shard's checkpoint says that the log has left.
+        let before_leaving = other.files[&FileName::Checkpoint].clone();
+        hand_off(&mut other, &mut home);
+        write(&mut home, 2);
+        other.files.insert(FileName::Checkpoint, before_leaving);
+        let mut files = [home.files, other.files];
+        let homes = check_homes(homes_with(note), 2, &mut files, |_| 1);
+        let owner = homes.of(partition(0)).unwrap().0;
+        let mut own = std::mem::take(&mut files[usize::from(owner)]);
+        pass_folders(&mut files[0], &mut own);
+        let mut rig = start(owner, own, homes);
+        rig.assign(0, Some(NODE), 1, PartitionConfig::default());
+        rest(&mut rig);
+        write(&mut rig, 3);
+        assert_eq!(rig.shard.snapshot().repair.replicas, []);
+    }
+}
+
+#[test]
+fn a_crash_during_a_handoff_starts_no_dispute() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), Homes::default()));
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut home, 0);
+    let mut files = [home.files.clone(), other.files.clone()];
+    let (note, _) = send_off(&mut home, &mut other);
+    let homes = check_homes(homes_with(note), 2, &mut files, |_| 1);
+    assert_eq!((homes.of(partition(0)), homes.disputed.len()), (Some(ShardId(1)), 0));
 }
