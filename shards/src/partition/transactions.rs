@@ -32,6 +32,11 @@ impl Partition {
         first.map_or(self.high_watermark, |first| first.max(self.log_start).min(self.high_watermark))
     }
 
+    /// Returns the offset below which this replica has seen the end of every transaction.
+    pub(crate) fn decided_end(&self) -> Offset {
+        self.last_stable().min(self.derived_end.unwrap_or(self.ends.log))
+    }
+
     /// Whether the ISR has all replicas of the partition.
     pub fn is_fully_replicated(&self) -> bool {
         self.is_fully_replicated

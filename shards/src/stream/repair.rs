@@ -76,7 +76,7 @@ pub(crate) struct Terms {
 pub(crate) struct Want {
     pub from: Offset,
     pub to: Offset,
-    /// The sender no longer knows which transactions below this offset were aborted.
+    /// The sender may not know which transactions below this offset were aborted.
     pub cleaned: Offset,
     /// The leader epoch of the sender's record at `to`. Logs that agree there agree before it.
     pub anchor: Option<LeaderEpoch>,

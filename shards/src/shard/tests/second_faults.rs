@@ -3,10 +3,12 @@
 use super::cluster::*;
 use super::harm::*;
 use super::skipping::with_a_stale_log;
+use super::transactions::P;
 use super::world::*;
 use super::*;
 use crate::marks::{self, Branch};
 use crate::repair::Directive;
+use crate::transaction::Outcome::Abort;
 
 const TABLE: [&str; 8] = ["a=1st", "b=2nd", "c=3rd", "d=4th", "e=5th", "f=6th", "g=7th", "h=8th"];
 
@@ -235,4 +237,51 @@ fn a_replica_that_copied_a_compacted_log_knows_so_after_a_restart() {
         world.start_up(&[C]);
         world.assert_table(&["a=kept", "p=committed"]);
     }
+}
+
+#[test]
+fn a_follower_that_lacks_the_abort_marker_brings_no_aborted_record_into_a_copied_log() {
+    let mut world = World::new(Kept::Compacted, 0);
+    world.crash(&[B]);
+    world.write(TABLE[0]);
+    world.rig(A).send(P, 0, "k=aborted");
+    TABLE[1..].iter().for_each(|text| world.write(text));
+    world.pass(SECOND);
+    world.crash(&[C]);
+    world.state.config.isr_min = 1;
+    world.publish();
+    world.write("m=missed");
+    world.rig(A).end(P, Abort);
+    world.churn();
+    // B copies the compacted log, and so never sees the aborted record.
+    world.uncompacted.extend([B, C]);
+    world.start_up(&[B]);
+    world.pass(3 * SECOND);
+    world.crash(&[A]);
+    world.harm_segment(B, TABLE[0], Harm::Zeroed);
+    world.harm_segment(B, "m=missed", Harm::Record);
+    world.verify(&[B]);
+    // C waits at the second hole, before the marker.
+    world.start_up(&[C]);
+    world.pass(3 * SECOND);
+    world.start_up(&[A]);
+    world.assert_table(&TABLE.into_iter().chain(["m=missed"]).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_replica_that_crashes_as_the_only_one_right_after_its_recopying_loses_nothing() {
+    let mut world = with_a_stale_log_that_returns();
+    marks::take().for_each(drop);
+    assert!(world.pass_until(10 * SECOND, |_| marks::take().any(|branch| branch == Branch::Refilled)));
+    world.pass(Duration::ZERO);
+    assert!(world.state.isr.contains(&C));
+    world.lead(C);
+    world.reassign(&[C]);
+    world.crash(&[C]);
+    world.start_up(&[C]);
+    world.pass(2 * WAIT);
+    // Its last checkpoint still says that it is suspect, and no other replica can confirm its log.
+    assert!(!world.replica(C, 0).is_leader());
+    world.accept_loss();
+    world.assert_table(&["a=kept", "p=committed"]);
 }

@@ -67,7 +67,10 @@ impl Replication {
             return self.on_nobody_has(replicas);
         };
         let Range { start: from, end: to } = asking.range;
-        let forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten);
+        // A log that was copied or rebuilt from compacted batches has never known of their aborted transactions.
+        let unseen =
+            if partition.config().log.compact { partition.decided_end().min(to) } else { Offset::ZERO };
+        let forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten.max(unseen));
         let anchor = partition.epoch_of(to).filter(|_| to < partition.log_end());
         let want = Want { from, to, cleaned: replicas.storage.cleaned(slot).max(forgotten), anchor };
         match self.say(conn) {

@@ -31,9 +31,7 @@ impl Replication {
             if want.to < partition.log_end() { partition.epoch_of(want.to) } else { partition.position().1 };
         let is_anchored = want.anchor.is_some() && epoch == want.anchor;
         let below = if agrees || is_anchored { partition.log_end() } else { partition.high_watermark() };
-        let knows_aborted = want.from >= want.cleaned
-            || (partition.derived_end().is_none() && partition.high_watermark() >= want.cleaned);
-        let below = if knows_aborted && want.from >= partition.log_start() { below } else { want.from };
+        let below = if want.from >= partition.log_start() { below } else { want.from };
         replicas.read_for_repair(slot, want.from..below, SUPPLY_BYTES, RepairRead::Supply(to.0, to.1, want));
     }
 
@@ -47,7 +45,7 @@ impl Replication {
     ) {
         let partition = &replicas.partitions[slot];
         // A log that was copied or rebuilt from compacted batches has never known of their aborted transactions.
-        let compactable = if partition.config().log.compact { partition.last_stable() } else { Offset::ZERO };
+        let compactable = if partition.config().log.compact { partition.decided_end() } else { Offset::ZERO };
         let want = Want { cleaned: want.cleaned.max(compactable), ..want };
         let (batches, resumes) = match result {
             Ok(batches) if want.from >= partition.log_start() => (wanted(partition, want, batches), want.to),
@@ -64,16 +62,21 @@ impl Replication {
 }
 
 /// Joins those of `batches` that `want` asks for, with fillers for the gaps. Where the other replica has forgotten which
-/// transactions were aborted, their records are left out, as its own compaction had done.
+/// transactions were aborted, their records are left out, as its own compaction had done. The batches there end before
+/// the first one whose outcome this replica does not know either.
 pub(super) fn wanted(partition: &Partition, want: Want, batches: Vec<Bytes>) -> Bytes {
     let (parts, _) = without_gaps(partition, want.from, batches).unwrap_or_default();
     let kept = parts.into_iter().map_while(|part| {
         let header = batch::parse_header(&part).ok()?;
         let base = header.base().filter(|&base| base < want.to)?;
         let is_aborted = || partition.ledger().is_some_and(|ledger| ledger.aborted_of(&header).is_some());
-        let is_left_out = base < want.cleaned && !header.attributes.is_control() && is_aborted();
-        if !is_left_out {
+        let may_be_aborted =
+            header.transactional().is_some() && header.records > 0 && !header.attributes.is_control();
+        if base >= want.cleaned || !may_be_aborted {
             return Some(part);
+        }
+        if !is_aborted() {
+            return (base < partition.decided_end()).then_some(part);
         }
         let mut emptied = Vec::new();
         batch::put_emptied(&mut emptied, &header, &part);
