@@ -146,6 +146,7 @@ fn the_seeds_that_found_bugs_in_repairs_pass() {
             "a replica that had caught up stayed suspect as the only one after a move",
         ),
         (AIMED_FROM + 530_000_323, "a recopied segment counted as a repair if the leader changed meanwhile"),
+        (AIMED_FROM + 530_000_187, "a disk read that a deletion overtook skipped the deleted records"),
         (FORGETTING_FROM + 16, "a follower entered the ISR with deleted records"),
         (FORGETTING_FROM + 24, "a log without records lost its start in a crash"),
     ] {

@@ -250,6 +250,12 @@ impl Replicas {
         match (result.and_then(|batches| self.of_own_history(slot, batches)), then) {
             (result, Then::Stream(read)) => return Some((read, result)),
             (result, Then::Repair(why)) => self.repair_reads.push_back((slot, why, result)),
+            // A deletion overtook the read, and the storage may have skipped the deleted records like a gap.
+            (Ok(_), Then::Read(to, op))
+                if self.partitions.get(slot).is_some_and(|p| op.from < p.log_start()) =>
+            {
+                self.read(to, slot, op);
+            }
             (Ok(records), Then::Read(to, op)) => self.finish_read(to, slot, op, records),
             (Ok(records), Then::Search(to, mut search)) => {
                 search.take(records.into_iter().next());
