@@ -144,7 +144,9 @@ impl<W: Wire> Worker<W> {
         if !is_over {
             return false;
         }
-        let is_idle = self.source.owed() == 0 && self.lanes.iter().all(Lane::is_idle);
+        // A worker that wakes after the window has yet to release its last requests.
+        let has_sent_all = self.source.owed() == 0 && self.source.next_release_ns().is_none();
+        let is_idle = has_sent_all && self.lanes.iter().all(Lane::is_idle);
         is_idle || now_ns >= self.plan.window.end_ns.saturating_add(self.plan.drain_ns)
     }
 
