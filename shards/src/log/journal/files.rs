@@ -298,14 +298,12 @@ impl Files {
     /// - An old file will soon be recyclable. Recycling is faster than zero-filling a new file.
     /// - File removals have fallen behind. Allocations must not outpace removals.
     fn way_to_make(&self, file: FileNo) -> Option<Way> {
-        if self.misfits.contains(&file) {
-            return Some(Way::Prepare);
-        }
-        match self.free_spare(|bytes, full| bytes == full) {
+        let is_misfit = self.misfits.contains(&file);
+        match self.free_spare(|bytes, full| bytes == full && !is_misfit) {
             Some(from) => Some(Way::Recycle(from)),
-            // New files must not outrun the removal of adopted ones.
+            // New files must not outrun the removal of adopted or enlarged ones.
             None if self.removing.is_some() && self.surplus().is_some() => None,
-            None => (!self.frees_soon(file)).then_some(Way::Prepare),
+            None => (is_misfit || !self.frees_soon(file)).then_some(Way::Prepare),
         }
     }
 
