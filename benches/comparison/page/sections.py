@@ -69,16 +69,17 @@ def one_in_flight(brokers: Brokers) -> Measured:
         yield durability, meter.measure(brokers, [client], brokers.setting.seconds)[0]
 
 
-def fill_bulk_topic(brokers: Brokers) -> None:
+def fill_bulk_topic(brokers: Brokers, *keys: str) -> None:
     """Fills the topic `bulk` to its limit, so that retention deletes from the start of a run."""
     setting = brokers.setting
-    create(brokers, "bulk", "replicated", BULK_RETENTION)
+    create(brokers, "bulk", "replicated", [*BULK_RETENTION, *keys])
     setting.run(*brokers.bench(BULK, "bulk"), f"--records={setting.scaled(BULK_KEPT_RECORDS)}", "--warmup=0s", "--drain=30s")
     brokers.sync()
 
 
 def bulk(brokers: Brokers, rate: int) -> Measured:
-    fill_bulk_topic(brokers)
+    # Without a limit, Kafka's flushes fall seconds behind, and it ends if it deletes a segment that waits for one.
+    fill_bulk_topic(brokers, "file.delete.delay.ms=12000")
     runs = [
         {"held": Client("bulk", BULK, rate=rate)},
         {"unlimited": Client("bulk", f"{BULK} -c 8")},
