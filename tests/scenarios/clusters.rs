@@ -149,6 +149,9 @@ fn the_seeds_that_found_bugs_in_repairs_pass() {
         (AIMED_FROM + 530_000_187, "a disk read that a deletion overtook skipped the deleted records"),
         (FORGETTING_FROM + 16, "a follower entered the ISR with deleted records"),
         (FORGETTING_FROM + 24, "a log without records lost its start in a crash"),
+        (FORGETTING_FROM + 540_000_008, "a stale leader's uncommitted hole kept all out of the ISR"),
+        (FORGETTING_FROM + 540_000_012, "a new leader with a full disk committed a part of a batch"),
+        (FORGETTING_FROM + 540_000_087, "a repair kept an aborted batch of an earlier file"),
     ] {
         assert_eq!(cluster::run(seed, false).violation, None, "{bug}");
     }

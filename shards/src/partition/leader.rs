@@ -237,7 +237,8 @@ impl Partition {
             return;
         }
         let has_joined = |end: &Offset| match leader.join {
-            Join::Unneeded if self.quorum.is_none() => true,
+            // A follower that is still joining acknowledges one offset less (rule R36), which may lie within a batch.
+            Join::Unneeded if self.quorum.is_none() => end.plus(1) != leader.epoch_start,
             Join::Flushing(_) => false,
             Join::Unneeded | Join::Durable => *end >= leader.epoch_start,
         };

@@ -44,7 +44,7 @@ fn segment(generation: u32, batches: &[Bytes]) -> (Vec<u8>, Walk) {
     }
     let (base, end, bytes) = (name.base, Offset(20), file.len() as u64);
     let meta = SegmentMeta { base, end, generation, bytes, max_timestamp_ms: 2, begun_ms: 7 };
-    (file.to_vec(), Walk::new(name, meta))
+    (file.to_vec(), Walk::new(name, meta, false))
 }
 
 /// Returns the position of a frame among those of [`batches`].
@@ -76,6 +76,21 @@ fn walk_with(
 
 fn walked((file, walk): (Vec<u8>, Walk)) -> (Vec<u64>, Vec<(u64, u64)>) {
     walk_with(walk, |position, len| Ok(part(&file, position, len)))
+}
+
+#[test]
+fn an_earlier_file_of_the_same_name_is_a_hole_only_in_a_compacted_log_with_other_replicas() {
+    let (file, Walk { name, segment, .. }) = segment(0, &batches(&FIVE));
+    let is_hole = |begun_ms, is_compacted, epochs: &[_]| {
+        let (mut walk, history) =
+            (Walk::new(name, SegmentMeta { begun_ms, ..segment }, is_compacted), History(epochs.to_vec()));
+        assert!(matches!(walk.step(&history), Step::Read { .. }));
+        walk.on_read(Ok(file.clone().into())).unwrap();
+        matches!(walk.step(&history), Step::Gap(gap) if gap == (Offset(10)..Offset(20)))
+    };
+    let epochs = [(EPOCH, Offset::ZERO)];
+    assert!(is_hole(8, true, &epochs));
+    assert!(!is_hole(7, true, &epochs) && !is_hole(8, false, &epochs) && !is_hole(8, true, &[]));
 }
 
 #[test]

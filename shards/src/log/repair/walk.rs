@@ -24,6 +24,7 @@ const MAGIC_AT: usize = FRAME_HEADER_BYTES + batch::MAGIC_AT;
 pub(in crate::log) struct Walk {
     pub name: SegmentName,
     pub segment: SegmentMeta,
+    is_log_compacted: bool,
     position: u64,
     /// The offset after the last batch or gap that was reported.
     next: Offset,
@@ -49,9 +50,19 @@ pub(in crate::log) enum Step {
 }
 
 impl Walk {
-    pub fn new(name: SegmentName, segment: SegmentMeta) -> Self {
+    pub fn new(name: SegmentName, segment: SegmentMeta, is_log_compacted: bool) -> Self {
         let (next, window) = (segment.base, Bytes::new());
-        Self { name, segment, position: 0, next, has_skipped: false, window, asked: 0, is_file_over: false }
+        Self {
+            name,
+            segment,
+            is_log_compacted,
+            position: 0,
+            next,
+            has_skipped: false,
+            window,
+            asked: 0,
+            is_file_over: false,
+        }
     }
 
     pub fn step(&mut self, history: &History) -> Step {
@@ -64,8 +75,10 @@ impl Walk {
                     Scanned::Incomplete { need: FIRST_FRAME as usize }
                 }
                 0 => {
-                    self.has_skipped = SegmentHeader::parse_of(&self.name, &self.window).is_err();
-                    self.advance(FIRST_FRAME);
+                    let header = SegmentHeader::parse_of(&self.name, &self.window);
+                    let is_outdated = header.as_ref().is_ok_and(|header| self.is_outdated(header, history));
+                    self.has_skipped = header.is_err() || is_outdated;
+                    self.advance(if is_outdated { self.segment.bytes } else { FIRST_FRAME });
                     continue;
                 }
                 _ => scan(Check::All),
@@ -97,6 +110,16 @@ impl Walk {
             self.advance(skipped);
         }
         self.gap_before(self.segment.end).unwrap_or(Step::End)
+    }
+
+    /// Whether the file is an earlier one of the same name, from before a replica copied its log anew. Its epochs may be
+    /// right, but it brings back what compaction has removed: deleted keys, and records whose abort is forgotten.
+    fn is_outdated(&self, header: &SegmentHeader, history: &History) -> bool {
+        self.is_log_compacted
+            && !history.0.is_empty()
+            // An adopted segment's header is made up when its layout is rebuilt.
+            && !self.name.is_adopted()
+            && header.begun_ms < self.segment.begun_ms
     }
 
     /// Reports the offsets before `offset` that no batch held, unless compaction has removed them.

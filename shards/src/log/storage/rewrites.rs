@@ -93,7 +93,9 @@ impl Storage {
         let index = log.segments.partition_point(|segment| segment.end <= at);
         let next = log.segments.get(index).copied();
         let job = match next.filter(|segment| segment.base <= at) {
-            Some(old) if keeps => Rewrite::of_segment(Walk::new(log.name(&old), old), log.start),
+            Some(old) if keeps => {
+                Rewrite::of_segment(Walk::new(log.name(&old), old, log.config.compact), log.start)
+            }
             Some(old) => Rewrite::of_copy(log.name(&old), old, log.start),
             None => {
                 let end = next.map_or(log.moved.end, |next| next.base).min(range.end);

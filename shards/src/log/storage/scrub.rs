@@ -244,8 +244,9 @@ impl Storage {
             Check::Segment(base) => {
                 let Ok(at) = log.segments.binary_search_by_key(&base, |segment| segment.base) else { return };
                 let (name, segment) = (log.name(&log.segments[at]), log.segments[at]);
+                let walk = Walk::new(name, segment, log.config.compact);
                 self.views.forget(name);
-                What::Segment(Box::new(Walk::new(name, segment)))
+                What::Segment(Box::new(walk))
             }
         };
         self.scrubber.job = Some(Job { slot, is_urgent, changes, what });

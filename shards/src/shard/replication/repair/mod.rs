@@ -264,6 +264,10 @@ impl Replication {
     fn end_pass(&mut self, replicas: &mut Replicas, slot: Slot) {
         let (is_hopeless, due) =
             self.repairs.all.get_mut(&slot).expect("the caller found it").end_pass(self.now);
+        let is_hopeless = match self.stuck_followers_end(replicas, slot) {
+            Some(end) => !self.cut_uncommitted(replicas, slot, end),
+            None => is_hopeless,
+        };
         if !self.gives_way(replicas, slot, is_hopeless) && is_hopeless {
             self.on_unrepairable(replicas, slot);
         }
@@ -271,6 +275,17 @@ impl Replication {
         if !is_hopeless || self.candidacies.others(slot).next().is_some() {
             self.timers.set(Timer::Repair(slot), due);
         }
+    }
+
+    /// Returns the end of the longest follower of a stale leader, if that lies in a hole. Such a leader fills no hole, so
+    /// no follower would ever enter the ISR and take the lead.
+    fn stuck_followers_end(&self, replicas: &Replicas, slot: Slot) -> Option<Offset> {
+        let end = self.standings(slot).map(|(_, log)| log.log_end).max()?;
+        let is_stuck = replicas.has_lost_tombstones(slot, Offset::ZERO)
+            && self.candidacies.leads.get(&slot)?.isr.len() == 1
+            && self.standings(slot).count() == self.candidacies.others(slot).count()
+            && replicas.holes(slot).iter().any(|hole| hole.contains(&end));
+        is_stuck.then_some(end)
     }
 
     fn on_rewritten(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>, is_done: bool) {
