@@ -344,6 +344,13 @@ impl Replication {
         start: Offset,
     ) -> bool {
         let partition = &replicas.partitions[slot];
+        // The leader may have had other records at these offsets. If these counted as deleted, their producers' retries
+        // would be acknowledged as duplicates (rule R38).
+        let committed = partition.high_watermark();
+        if committed < start && start <= partition.log_end() && !self.cut(replicas, slot, committed) {
+            return false;
+        }
+        let partition = &replicas.partitions[slot];
         let (log_start, end) = (partition.log_start(), partition.log_end());
         if start > log_start {
             if replicas.storage.advance_start(self.now, slot, start).is_err() {
