@@ -280,7 +280,7 @@ impl Workload {
             (Role::Producer(producer), Answer::Appended(result)) => {
                 let Step::Append(partition, _) = producer.steps[0] else { unreachable!("it has appended") };
                 producer
-                    .on_appended(result.err())
+                    .on_appended(result.err(), cx.config.log(partition).retention_bytes.is_some())
                     .map_err(|why| broken(NAME, format!("{producer:?}: {why}")))?;
                 if let Ok(appended) = result {
                     self.acked

@@ -169,7 +169,8 @@ impl Producer {
         self.steps.extend((!self.bumps_epoch).then_some(Step::Init));
     }
 
-    pub fn on_appended(&mut self, error: Option<PartitionError>) -> Result<(), String> {
+    /// `expires` says that the partition's retention is shorter than a transaction.
+    pub fn on_appended(&mut self, error: Option<PartitionError>, expires: bool) -> Result<(), String> {
         let Step::Append(partition, part) = self.steps[0] else { unreachable!("it has appended") };
         match error {
             None => {
@@ -177,6 +178,12 @@ impl Producer {
                 self.steps.pop_front();
             }
             Some(PartitionError::InvalidProducerEpoch) => self.give_up(),
+            // A leader that skipped the deleted batches expects the transaction's first one (rule R38, KIP-890).
+            Some(PartitionError::OutOfOrderSequence)
+                if expires && self.bumps_epoch && self.sequences.contains_key(&partition) =>
+            {
+                self.give_up()
+            }
             Some(
                 error @ (PartitionError::NotInTransaction
                 | PartitionError::WrongProducerId
