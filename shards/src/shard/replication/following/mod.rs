@@ -101,6 +101,8 @@ struct Followed {
     /// The handle of the latest subscription, or `None` once that subscription has ended.
     handle: Option<Handle>,
     is_accepted: bool,
+    /// Whether the log's standing has changed since the leader was told.
+    owes_standing: bool,
     tries: u32,
     /// Whether an acknowledgement of the partition's progress must still be sent.
     owes_ack: bool,
@@ -163,6 +165,7 @@ impl Replication {
             link,
             handle: None,
             is_accepted: false,
+            owes_standing: false,
             tries: 0,
             owes_ack: false,
             epoch_start: None,

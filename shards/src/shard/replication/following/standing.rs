@@ -20,12 +20,27 @@ impl Replication {
         self.following.links.get(&followed.link).and_then(Link::conn).zip(followed.handle)
     }
 
-    pub(in super::super) fn tell_standing(
+    /// Tells a follower's leader of a change, once the subscription is accepted. Before that it would not be heard.
+    pub(in super::super) fn owe_standing(&mut self, replicas: &Replicas, slot: Slot) {
+        self.following.followed.entry(slot).and_modify(|followed| followed.owes_standing = true);
+        self.tell_owed_standing(replicas, slot);
+    }
+
+    pub(super) fn tell_owed_standing(&mut self, replicas: &Replicas, slot: Slot) {
+        if let Some(subscription) = self.subscription(slot)
+            && self.following.followed[&slot].owes_standing
+        {
+            self.tell_standing(replicas, slot, subscription);
+        }
+    }
+
+    pub(super) fn tell_standing(
         &mut self,
         replicas: &Replicas,
         slot: Slot,
         (conn, handle): (ConnId, Handle),
     ) {
+        self.following.followed.entry(slot).and_modify(|followed| followed.owes_standing = false);
         let mut standing = replicas.standing(slot);
         standing.is_stale |= self.ends_stale(slot);
         standing.relinquished_end.take_if(|_| !self.peer_can(conn, |peer| peer.vetoes));

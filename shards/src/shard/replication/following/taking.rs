@@ -153,6 +153,7 @@ impl Replication {
             FromLeader::Accepted { handle, leader_epoch, ends } => {
                 if let Some(slot) = self.subscribed(replicas, conn, handle, leader_epoch) {
                     self.on_accepted(slot, ends.high_watermark);
+                    self.tell_owed_standing(replicas, slot);
                     self.awaits_epochs(replicas, slot);
                     self.learn(replicas, slot, leader_epoch, ends);
                     self.wake_repair(replicas, slot);

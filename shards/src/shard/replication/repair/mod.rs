@@ -151,10 +151,8 @@ impl Replication {
             (partition.prognosis, partition.removal.recopied) = (Prognosis::default(), Offset::ZERO);
             self.log_event(Kind::Repaired, format_args!("{}: the log is whole again", replicas.named(id)));
         }
-        match self.subscription(slot) {
-            Some(subscription) => self.tell_standing(replicas, slot, subscription),
-            None => self.agree_on_removal(replicas, slot),
-        }
+        self.owe_standing(replicas, slot);
+        self.agree_on_removal(replicas, slot);
         if was_damaged {
             // Followers that lack the same range try again.
             self.tell_all_terms(replicas, slot);
