@@ -183,7 +183,10 @@ pub fn check(config: &Config) -> Result<Loaded, Problems> {
             _ => None,
         });
         if !raw.is_some_and(|raw| set(&mut config.clone(), &raw)) {
-            reader.problem(Origin::Program, format!("`{path}` must be {}, found {shown}", expected()));
+            reader.problem(
+                Origin::Program,
+                format!("`{path}` must be {}, found {}", expected(), super::redact(&shown)),
+            );
         }
     }
     let mut config = config.clone();
@@ -350,7 +353,11 @@ impl Reader {
 
     fn walk(&mut self, section: &str, node: &Node, origin: &dyn Fn(usize) -> Origin) {
         let Value::Section(entries) = &node.value else {
-            let found = Raw::of(node).describe();
+            let raw = Raw::of(node);
+            // A file of credentials may have been given for the configuration.
+            let may_be_secret =
+                is_secret(section) || (section.is_empty() && raw.text().is_some_and(is_secret));
+            let found = if may_be_secret { raw.describe_secret() } else { raw.describe() };
             let message = match section {
                 "" => format!("a configuration is a section of keys such as `cluster:`, found {found}"),
                 _ => format!(
@@ -449,7 +456,9 @@ impl Reader {
 
     fn read_flags(&mut self, flags: &[Setting]) {
         for Setting { path, value, flag } in flags {
-            let origin = match is_secret(path) {
+            // A connection string has no form by which its key could be found.
+            let is_address = ["storage.remote.url", "storage.remote.endpoint"].contains(&path.as_str());
+            let origin = match is_secret(path) || is_address {
                 true => Origin::Flag(shorten(&format!("--set {path}=..."))),
                 false => Origin::Flag(shorten(flag)),
             };

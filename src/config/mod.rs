@@ -27,6 +27,7 @@ mod names;
 mod others;
 mod parts;
 mod peers;
+mod redaction;
 #[cfg(all(test, feature = "cli"))]
 mod reference;
 #[cfg(feature = "cli")]
@@ -48,6 +49,7 @@ pub use highwater_shards::ids::NodeId;
 use highwater_shards::log::journal::OnDamage;
 use highwater_shards::mail::Durability;
 
+pub(crate) use self::redaction::redact;
 pub use admin::AdminAccess;
 pub use broker::ClientLimits;
 pub use clients::{ClientSecurity, OAuth};

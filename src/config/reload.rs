@@ -36,21 +36,24 @@ pub struct Difference {
 }
 
 pub fn differences(old: &Config, new: &Config) -> Vec<Difference> {
-    let all = KEYS.iter().map(|key| Difference {
+    let has_other_secret = old.security.cluster_secret != new.security.cluster_secret;
+    let changed = KEYS.iter().filter(|key| {
+        (key.show)(old) != (key.show)(new) || (has_other_secret && key.path == "security.cluster_secret")
+    });
+    let all = changed.map(|key| Difference {
         key: key.path.into(),
-        old: (key.show)(old),
-        new: (key.show)(new),
+        old: key.shown(old),
+        new: key.shown(new),
         needs_restart: !is_live(key.path),
     });
-    let has_other_secret = old.security.cluster_secret != new.security.cluster_secret;
-    all.filter(|it| it.old != it.new || (has_other_secret && it.key == "security.cluster_secret")).collect()
+    all.collect()
 }
 
 /// Returns three strings for each configuration key: its dotted path, its value, and where the value came from.
 pub fn effective(loaded: &Loaded) -> impl Iterator<Item = (&str, String, String)> {
     KEYS.iter()
         .zip(&loaded.origins)
-        .map(|(key, origin)| (key.path, (key.show)(&loaded.config), origin.to_string()))
+        .map(|(key, origin)| (key.path, key.shown(&loaded.config), origin.to_string()))
 }
 
 pub(super) fn is_live(path: &str) -> bool {

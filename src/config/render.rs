@@ -27,7 +27,7 @@ pub fn render_effective(loaded: &Loaded) -> String {
             let name = parent.rsplit('.').next().unwrap_or(parent);
             let _ = writeln!(out, "{}{name}:", "  ".repeat(depth - 1));
         }
-        let line = format!("{}{}: {}", "  ".repeat(depth), key.name(), (key.show)(&loaded.config));
+        let line = format!("{}{}: {}", "  ".repeat(depth), key.name(), key.shown(&loaded.config));
         let _ = writeln!(out, "{line:<COMMENT_COLUMN$}  # {origin}");
     }
     out

@@ -95,8 +95,9 @@ impl Raw {
     }
 }
 
-/// Returns at most 60 characters of `text`, on one line.
+/// Returns at most 60 characters of `text`, on one line and without the credentials of a URL.
 pub fn shorten(text: &str) -> String {
+    let text = super::redact(text);
     let mut out: String = text.chars().take(60).map(|c| if c.is_control() { ' ' } else { c }).collect();
     if text.chars().nth(60).is_some() {
         out.push('…');
@@ -563,6 +564,10 @@ impl<S: Shape> Shape for Or<S> {
             return Some(None);
         }
         self.1.read(raw).map(Some)
+    }
+
+    fn found(&self, raw: &Raw) -> String {
+        self.1.found(raw)
     }
 
     fn show(&self, value: &Option<S::Value>) -> String {

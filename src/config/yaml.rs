@@ -107,10 +107,14 @@ impl Builder {
             {
                 Err(error(line, "anchors (`&name`) are not accepted; write the value out"))
             }
-            Event::Scalar(_, _, _, Some(tag))
-            | Event::SequenceStart(_, Some(tag))
-            | Event::MappingStart(_, Some(tag)) => {
-                Err(error(line, format!("the tag `{tag}` is not accepted; write the plain value")))
+            Event::Scalar(_, _, _, Some(_))
+            | Event::SequenceStart(_, Some(_))
+            | Event::MappingStart(_, Some(_)) => {
+                // It may be a secret that begins with `!`, so it is not shown.
+                Err(error(
+                    line,
+                    "a tag is not accepted; write the plain value, in quotes if it begins with `!`",
+                ))
             }
             Event::Scalar(text, style, _, _) => self.on_scalar(text.into_owned(), style, line),
             Event::SequenceStart(..) => self.on_start(Open::List { line, items: Vec::new() }, line),

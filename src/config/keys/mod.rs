@@ -40,6 +40,11 @@ impl Key {
     pub fn name(&self) -> &'static str {
         self.path.rsplit('.').next().unwrap_or(self.path)
     }
+
+    /// Returns the value as it may be printed.
+    pub fn shown(&self, config: &Config) -> String {
+        super::redaction::shown((self.show)(config))
+    }
 }
 
 macro_rules! key {
@@ -284,10 +289,12 @@ impl Shape for SecretText {
 const SECRET_HIDDEN: &str = "(hidden)";
 
 /// Whether the value of the key `path` must be redacted in messages. An unknown key is redacted too if it
-/// could be a misspelling of `security.cluster_secret`.
+/// could be meant for a secret.
 pub fn is_secret(path: &str) -> bool {
     let path = path.to_ascii_lowercase();
-    let is_misspelt = path.starts_with("security") && KEYS.iter().all(|key| key.path != path);
+    let is_misspelt =
+        ["security", "remote", "pass", "token", "key", "cred", "jaas"].iter().any(|word| path.contains(word))
+            && KEYS.iter().all(|key| key.path != path);
     (is_misspelt || path.contains("secr")) && !path.ends_with("_file")
 }
 

@@ -124,7 +124,7 @@ impl Issuer {
 }
 
 fn failed(source: impl std::fmt::Display, why: impl std::fmt::Display) -> String {
-    format!("cannot load the JWKS from {source}: {why}")
+    format!("cannot load the JWKS from {}: {why}", crate::config::redact(&source.to_string()))
 }
 
 fn read(path: &Path) -> Loaded {
@@ -142,7 +142,8 @@ fn url_source(text: &str, ca_file: Option<&Path>) -> Result<Source, String> {
     let url: Uri = text.parse().map_err(|why| failed(text, why))?;
     if url.scheme_str() == Some("http") {
         tracing::warn!(
-            "the JWKS at {url} is loaded without TLS: whoever can change it on its way can log in as anybody"
+            "the JWKS at {} is loaded without TLS: whoever can change it on its way can log in as anybody",
+            crate::config::redact(text)
         );
         return Ok(Source::Url(url, None));
     }
