@@ -19,7 +19,7 @@ pub enum ExitStatus {
     Unreachable = 4,
     /// The storage failed or is damaged, or the node ended on an internal error.
     Storage = 5,
-    /// `highwater log inspect` or `log verify` found damage, a backup is damaged, or records are set aside.
+    /// `highwater log inspect` or `log verify` found damage, a backup or the bucket is damaged, or records are set aside.
     Damaged = 6,
 }
 
@@ -47,7 +47,7 @@ impl ExitStatus {
             Self::Unreachable => "no node answers at the bootstrap or admin address",
             Self::Storage => "the storage failed or is damaged; the message says what is safe and what to do",
             Self::Damaged => {
-                "`log inspect` or `log verify` found damage, a backup is damaged, or records are set aside"
+                "`log inspect` or `log verify` found damage, a backup or the bucket is damaged, or records are set aside"
             }
         }
     }

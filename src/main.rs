@@ -46,6 +46,8 @@ fn main() -> ExitCode {
         Command::Top(args) => args.run(&mut std::io::stdout().lock()),
         Command::Backup(command) => command.run(&mut std::io::stdout().lock()),
         Command::Restore(command) => command.run(&mut std::io::stdout().lock()),
+        #[cfg(feature = "remote")]
+        Command::Bucket(command) => command.run(&mut std::io::stdout().lock()),
         Command::Completion(args) => args.run(&mut std::io::stdout().lock()),
         Command::Man(args) => args.run(&mut std::io::stdout().lock()),
         Command::Version(args) => args.run(&mut std::io::stdout().lock()),

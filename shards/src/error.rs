@@ -99,7 +99,7 @@ pub enum PartitionError {
     /// Records are damaged or missing, and no replica has them.
     #[error(
         "the records {} are damaged or missing, and no replica has them; restore the files from a copy, or give the \
-         records up with `highwater partition accept-loss`", lost(*.from, *.to)
+         records up with `highwater partition accept-loss`, or `highwater bucket accept-loss` if they were in the bucket", lost(*.from, *.to)
     )]
     Damaged {
         /// The first offset that is lost.

@@ -15,6 +15,8 @@
 pub mod acl;
 mod admin;
 mod backup;
+#[cfg(feature = "remote")]
+mod bucket;
 pub mod cluster;
 mod config;
 mod connect;
@@ -43,6 +45,7 @@ mod tune;
 pub mod user;
 mod values;
 
+use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 pub use self::backup::{BackupCommand, RestoreCommand};
@@ -124,6 +127,10 @@ pub enum Command {
     /// Restore a node or the metadata from a backup, or a cluster from its bucket
     #[command(subcommand, after_help = backup::HELP)]
     Restore(RestoreCommand),
+    /// Check and repair the bucket of tiered topics, or give up records that it has lost
+    #[cfg(feature = "remote")]
+    #[command(subcommand, after_help = bucket::HELP)]
+    Bucket(bucket::BucketCommand),
     /// Inspect the log's files on disk, have the running nodes check them, or export records that were set aside
     #[command(subcommand)]
     Log(LogCommand),
@@ -156,13 +163,23 @@ fn help_end() -> String {
     )
 }
 
+/// A usage error quotes the argument, which may be a URL with credentials.
+fn redacted(mut error: clap::Error) -> clap::Error {
+    for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand] {
+        if let Some(ContextValue::String(text)) = error.get(kind) {
+            error.insert(kind, ContextValue::String(crate::config::redact(text)));
+        }
+    }
+    error
+}
+
 impl Cli {
     /// Parses the process's arguments. For `--help` and `--version`, prints the text and exits with [`ExitStatus::Ok`].
     /// For a usage error, prints the error and exits with [`ExitStatus::Usage`].
     pub fn parse() -> Command {
         let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         let line = context::complete(Self::command(), std::env::args_os().collect(), &variable);
-        Self::parse_from(line.unwrap_or_else(|error| error.exit())).into_command()
+        line.and_then(Self::try_parse_from).unwrap_or_else(|error| redacted(error).exit()).into_command()
     }
 
     fn into_command(self) -> Command {

@@ -25,6 +25,12 @@ pub struct Remote {
     pub object_bytes: u64,
     /// The memory for uploads and for the cache of reads. They get half each.
     pub memory_bytes: u64,
+    /// A file with CA certificates to trust for the endpoint, beside those of the system.
+    pub ca_file: Option<PathBuf>,
+    /// How long an object stays in the bucket after its records were deleted.
+    pub delete_delay: Duration,
+    /// How fast the controller downloads the bucket to check it. With 0 it only looks for missing objects.
+    pub scrub_bytes_per_second: u64,
 }
 
 impl Default for Remote {
@@ -38,6 +44,9 @@ impl Default for Remote {
             interval: Duration::from_secs(60),
             object_bytes: 16 << 20,
             memory_bytes: 256 << 20,
+            ca_file: None,
+            delete_delay: Duration::from_secs(3600),
+            scrub_bytes_per_second: 1 << 20,
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Downloads checked ranges of objects, each once for all who want it, and keeps the latest ones in memory.
+//! Downloads checked ranges of objects, each once for all who want it.
+//!
+//! A download is *unread* until a reader has taken its last batch. Nothing is downloaded ahead unless it fits beside
+//! all that is unread, and so readers do not evict each other's bytes, however many they are.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -7,108 +10,207 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, Shared};
-use highwater_metadata::tiers::{Extent, Folder};
+use highwater_metadata::tiers::Extent;
+use highwater_shards::time::Instant;
 
-use crate::format::{checksum, object_name};
+use crate::format::checksum;
 use crate::{Fault, Tier, World};
 
 /// What an entry takes beside its bytes. It also bounds the number of requests in flight.
 const ENTRY_BYTES: u64 = 16 * 1024;
 /// How long a failure is remembered, so that clients who try again at once cost no requests.
 const FAULT_TIME: Duration = Duration::from_millis(250);
+/// A reader who has not come back after this time is taken to have left.
+pub(crate) const IDLE_TIME: Duration = Duration::from_secs(30);
+/// The most bytes of several chunks in one request.
+pub(crate) const RUN_BYTES_MAX: u64 = 4 << 20;
 
-type Download = Shared<LocalBoxFuture<'static, Result<Bytes, Fault>>>;
-type Key = (u64, u64);
+/// An object, and a position in it.
+type Key = (Rc<str>, u64);
+/// The chunks of one request by position, without those that are damaged.
+type Run = Rc<BTreeMap<u64, Bytes>>;
+type Download = Shared<LocalBoxFuture<'static, Result<Run, Fault>>>;
+/// Whether an entry is unread, and the number of its last use. The lowest is evicted first.
+type Rank = (bool, u64);
 
 #[derive(Default)]
 pub(crate) struct Cache {
     entries: BTreeMap<Key, Entry>,
-    /// The entries that have arrived, least recently used first.
-    idle: BTreeMap<u64, Key>,
+    ranks: BTreeMap<Rank, (Key, Instant)>,
     uses: u64,
+    /// `loading_bytes <= bytes`, and `unread_bytes <= bytes`.
     pub bytes: u64,
+    unread_bytes: u64,
     loading_bytes: u64,
 }
 
 struct Entry {
     download: Download,
+    end: u64,
     bytes: u64,
-    /// Its key in `idle`.
-    used: Option<u64>,
+    rank: Rank,
+    is_loading: bool,
 }
 
 impl Cache {
-    fn touch(&mut self, key: Key) {
-        let Some(entry) = self.entries.get_mut(&key) else { return };
-        self.uses += 1;
-        entry.used.replace(self.uses).into_iter().for_each(|before| _ = self.idle.remove(&before));
-        self.idle.insert(self.uses, key);
+    fn find(&self, name: &Rc<str>, extent: Extent) -> Option<(&Key, &Entry)> {
+        let before = self.entries.range(..=(Rc::clone(name), extent.at)).next_back();
+        before.filter(|((of, _), entry)| of == name && extent.at < entry.end)
     }
 
-    fn remove(&mut self, key: Key) {
-        if let Some(entry) = self.entries.remove(&key) {
-            self.bytes -= entry.bytes;
-            entry.used.into_iter().for_each(|used| _ = self.idle.remove(&used));
+    pub fn has(&self, name: &Rc<str>, extent: Extent) -> bool {
+        self.find(name, extent).is_some()
+    }
+
+    /// Notes that a reader has taken all of `extent`.
+    pub fn finish(&mut self, name: &Rc<str>, extent: Extent, now: Instant) {
+        if let Some((key, entry)) = self.find(name, extent)
+            && entry.end == extent.at + u64::from(extent.len)
+        {
+            self.touch(key.clone(), false, now);
+        }
+    }
+
+    fn touch(&mut self, key: Key, is_unread: bool, now: Instant) {
+        if let Some(entry) = self.remove(&key) {
+            self.insert(key, entry, is_unread, now);
+        }
+    }
+
+    fn insert(&mut self, key: Key, mut entry: Entry, is_unread: bool, now: Instant) {
+        self.uses += 1;
+        entry.rank = (is_unread, self.uses);
+        self.bytes += entry.bytes;
+        self.unread_bytes += entry.bytes * u64::from(is_unread);
+        self.ranks.insert(entry.rank, (key.clone(), now));
+        self.entries.insert(key, entry);
+    }
+
+    fn remove(&mut self, key: &Key) -> Option<Entry> {
+        let entry = self.entries.remove(key)?;
+        self.bytes -= entry.bytes;
+        self.unread_bytes -= entry.bytes * u64::from(entry.rank.0);
+        self.ranks.remove(&entry.rank);
+        Some(entry)
+    }
+
+    fn expire(&mut self, now: Instant) {
+        while let Some((_, (key, used))) = self.ranks.range((true, 0)..).next()
+            && *used + IDLE_TIME <= now
+        {
+            self.touch(key.clone(), false, now);
+        }
+    }
+
+    fn shrink_to(&mut self, bytes: u64) {
+        while self.bytes > bytes {
+            let mut keys = self.ranks.values().map(|(key, _)| key);
+            let Some(key) = keys.find(|key| !self.entries[*key].is_loading).cloned() else { return };
+            self.remove(&key);
         }
     }
 }
 
+/// Returns the first of `extents`, and those after it that stay within `bytes_max` together with it.
+pub(crate) fn run_of(extents: &[Extent], bytes_max: u64) -> &[Extent] {
+    let fitting = extents.partition_point(|of| of.at + u64::from(of.len) - extents[0].at <= bytes_max);
+    &extents[..fitting.max(1).min(extents.len())]
+}
+
+pub(crate) fn bytes_of(extents: &[Extent]) -> u64 {
+    extents.iter().map(|of| u64::from(of.len)).sum()
+}
+
 impl<W: World> Tier<W> {
-    pub(crate) async fn load(self: &Rc<Self>, folder: Folder, extent: Extent) -> Result<Bytes, Fault> {
-        loop {
-            match self.begin_load(folder, extent, self.settings.cache_bytes) {
-                Some(download) => return download.await,
-                None => self.world.sleep(Duration::from_millis(5)).await,
+    /// Returns the first of these adjoining extents. If it has to be downloaded, the others come along.
+    pub(crate) async fn load(self: &Rc<Self>, name: &Rc<str>, extents: &[Extent]) -> Result<Bytes, Fault> {
+        let download = loop {
+            let found = self
+                .cache
+                .borrow()
+                .find(name, extents[0])
+                .map(|(key, of)| (key.clone(), of.download.clone()));
+            if let Some((key, download)) = found {
+                self.cache.borrow_mut().touch(key, true, self.world.now());
+                break download;
             }
-        }
+            let loading = self.cache.borrow().loading_bytes;
+            if loading == 0 || self.has_room(extents, self.settings.cache_bytes) {
+                break self.begin_load(name, extents);
+            }
+            self.world.sleep(Duration::from_millis(2)).await;
+        };
+        download.await?.get(&extents[0].at).cloned().ok_or_else(|| Fault::Damaged(name.to_string()))
     }
 
-    /// Returns the download of `extent`, or `None` if more than `loading_max` bytes would be on their way.
-    pub(crate) fn begin_load(
-        self: &Rc<Self>,
-        folder: Folder,
-        extent: Extent,
-        loading_max: u64,
-    ) -> Option<Download> {
-        let (cache, key) = (&mut *self.cache.borrow_mut(), (extent.object, extent.at));
-        if let Some(Entry { download, used, .. }) = cache.entries.get(&key) {
-            let download = download.clone();
-            used.is_some().then(|| cache.touch(key));
-            return Some(download);
+    /// Begins a download that nobody waits for yet, of extents whose first is not cached. Returns `false` if there is
+    /// no room. The rest of the cache is for those who do wait.
+    pub(crate) fn load_ahead(self: &Rc<Self>, name: &Rc<str>, extents: &[Extent]) -> bool {
+        let has_room = self.has_room(extents, self.settings.cache_bytes / 8 * 5);
+        if has_room {
+            drop(self.begin_load(name, extents));
         }
-        let bytes = u64::from(extent.len) + ENTRY_BYTES;
-        if cache.loading_bytes > 0 && cache.loading_bytes + bytes > loading_max {
-            return None;
-        }
-        while cache.bytes + bytes > self.settings.cache_bytes
-            && let Some((_, oldest)) = cache.idle.pop_first()
-        {
-            cache.remove(oldest);
-        }
-        let download = Rc::clone(self).download(folder, extent).boxed_local().shared();
-        cache.entries.insert(key, Entry { download: download.clone(), bytes, used: None });
-        (cache.bytes, cache.loading_bytes) = (cache.bytes + bytes, cache.loading_bytes + bytes);
+        has_room
+    }
+
+    fn has_room(&self, extents: &[Extent], unread_bytes_max: u64) -> bool {
+        let cache = &mut *self.cache.borrow_mut();
+        cache.expire(self.world.now());
+        cache.unread_bytes.max(cache.loading_bytes) + bytes_of(extents) + ENTRY_BYTES <= unread_bytes_max
+    }
+
+    fn begin_load(self: &Rc<Self>, name: &Rc<str>, extents: &[Extent]) -> Download {
+        let (cache, key) = (&mut *self.cache.borrow_mut(), (Rc::clone(name), extents[0].at));
+        let extents = Vec::from_iter(extents.iter().copied().take_while(|of| !cache.has(name, *of)));
+        let (count, end, bytes) =
+            (extents.len(), key.1 + bytes_of(&extents), bytes_of(&extents) + ENTRY_BYTES);
+        cache.shrink_to(self.settings.cache_bytes.saturating_sub(bytes));
+        let (tier, own) = (Rc::clone(self), key.clone());
+        let download = async move {
+            let run = tier.download(&own.0, &extents).await?;
+            tier.watch.borrow_mut().status.downloaded_bytes += bytes_of(&extents);
+            if run.len() == count {
+                let cache = &mut *tier.cache.borrow_mut();
+                cache.entries.entry(own).and_modify(|entry| entry.is_loading = false);
+                cache.loading_bytes -= bytes;
+            }
+            Ok(run)
+        };
+        let download = download.boxed_local().shared();
+        let entry = Entry { download: download.clone(), end, bytes, rank: Rank::default(), is_loading: true };
+        cache.insert(key.clone(), entry, true, self.world.now());
+        cache.loading_bytes += bytes;
         let (tier, own) = (Rc::clone(self), download.clone());
         self.world.spawn(Box::pin(async move {
-            if own.await.is_ok() {
-                tier.cache.borrow_mut().touch(key);
-            } else {
+            if !own.await.is_ok_and(|run| run.len() == count) {
                 tier.world.sleep(FAULT_TIME).await;
-                tier.cache.borrow_mut().remove(key);
+                let cache = &mut *tier.cache.borrow_mut();
+                cache.remove(&key);
+                cache.loading_bytes -= bytes;
             }
-            tier.cache.borrow_mut().loading_bytes -= bytes;
         }));
-        Some(download)
+        download
     }
 
-    async fn download(self: Rc<Self>, folder: Folder, extent: Extent) -> Result<Bytes, Fault> {
-        let name = object_name(folder, extent.object);
-        let bytes = self.world.get(&name, Some(extent.at..extent.at + u64::from(extent.len))).await?;
-        self.watch.borrow_mut().status.downloaded_bytes += bytes.len() as u64;
-        if checksum(&bytes) != extent.crc {
-            return Err(Fault::Damaged(name));
+    /// Downloads adjoining extents past the cache.
+    pub(crate) async fn download(&self, name: &str, extents: &[Extent]) -> Result<Run, Fault> {
+        let (first, mut run) = (extents[0].at, BTreeMap::new());
+        // The second attempt tells damage on the way from damage in the bucket.
+        for _ in 0..2 {
+            let all = self.world.get(name, Some(first..first + bytes_of(extents))).await?;
+            // A small answer may lie in a large buffer of the connection.
+            let all = if all.len() < 512 * 1024 { Bytes::copy_from_slice(&all) } else { all };
+            for extent in extents {
+                let at = (extent.at - first) as usize;
+                let Some(bytes) = all.get(at..at + extent.len as usize) else { break };
+                if checksum(bytes) == extent.crc {
+                    run.insert(extent.at, all.slice_ref(bytes));
+                }
+            }
+            if run.len() == extents.len() {
+                break;
+            }
         }
-        // A small answer may lie in a large buffer of the connection.
-        Ok(if bytes.len() < 512 * 1024 { Bytes::copy_from_slice(&bytes) } else { bytes })
+        Ok(Rc::new(run))
     }
 }

@@ -1,14 +1,17 @@
-//! Decides which cluster may write to a prefix, without conditional writes.
+//! Decides which cluster may write to a prefix.
 //!
 //! The owner is the cluster that alone has a claim of the highest generation. The first claim has generation 0, and a
 //! restore takes over with the next. Two new clusters that claim at once write no name in common, and at least one of
-//! them sees the other and withdraws.
+//! them sees the other and withdraws. The owner's heartbeats repeat its claim, so that no single object holds it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use highwater_metadata::envelope;
+use highwater_metadata::image::Image;
 
-use crate::format::SIGN;
+use crate::format::{CLUSTERS, SIGN, TOPICS};
+use crate::objects::{GENERATIONS, inventories};
 use crate::watch::Work;
 use crate::{Fault, Tier, World};
 
@@ -17,29 +20,97 @@ const OWNERS: &str = "owners";
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Claim {
     pub generation: u64,
+    pub heartbeat: Option<Heartbeat>,
     pub cluster: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Heartbeat {
+    pub wall_ms: i64,
+    /// When the next one is due.
+    pub interval_ms: i64,
 }
 
 impl Claim {
     pub fn name(&self) -> String {
-        format!("{OWNERS}/{}.{}", self.generation, self.cluster)
+        let beat = self.heartbeat.map(|beat| format!("-alive-{}-{}", beat.wall_ms, beat.interval_ms));
+        format!("{OWNERS}/{}{}.{}", self.generation, beat.unwrap_or_default(), self.cluster)
+    }
+
+    fn parse(name: &str) -> Option<Self> {
+        let (numbers, cluster) = name.rsplit_once('/')?.1.split_once('.')?;
+        let (generation, heartbeat) = match Vec::from_iter(numbers.split('-'))[..] {
+            [generation] => (generation, None),
+            [generation, "alive", at, interval] => (
+                generation,
+                Some(Heartbeat { wall_ms: at.parse().ok()?, interval_ms: interval.parse().ok()? }),
+            ),
+            _ => return None,
+        };
+        Some(Self { generation: generation.parse().ok()?, heartbeat, cluster: cluster.into() })
+    }
+
+    /// Within a generation, a cluster that has been the owner comes before one that only asks.
+    pub fn rank(&self) -> (u64, bool) {
+        (self.generation, self.heartbeat.is_some())
     }
 }
 
+fn has_history(image: &Image) -> bool {
+    image.tiers.shelves.values().flat_map(|shelf| shelf.histories.values()).any(|of| !of.spans.is_empty())
+}
+
+/// Whether the cluster has owned the prefix before another one took it over.
+pub(crate) fn is_superseded(image: &Image, claims: &[Claim]) -> bool {
+    // A restored topic has another id than its folder.
+    let mut own = image.tiers.shelves.iter().filter(|(topic, shelf)| shelf.folder.0 == **topic);
+    own.any(|(_, shelf)| shelf.histories.values().any(|of| !of.spans.is_empty()))
+        || claims.iter().any(|claim| *claim.cluster == *image.cluster_id && claim.heartbeat.is_some())
+}
+
+/// Says why this cluster writes nothing, and what to do.
+pub(crate) fn refusal(image: &Image, claims: &[Claim], owner: &str) -> Fault {
+    let advice = if is_superseded(image, claims) {
+        "that cluster has taken this one's place; move the clients there, and copy the records that only this one has \
+         before you stop it"
+    } else if has_history(image) {
+        "this cluster has restored it read-only, and keeps new records on its disks"
+    } else {
+        "give this cluster a prefix of its own, or, if the other is gone, take its place with `highwater restore bucket`"
+    };
+    Fault::Other(format!("the prefix belongs to cluster {owner:?}, so nothing is written to it: {advice}"))
+}
+
 impl<W: World> Tier<W> {
-    /// Returns all claims, newest first.
+    /// Returns all claims and heartbeats, newest first.
     pub(crate) async fn claims(&self) -> Result<Vec<Claim>, Fault> {
-        let parse = |(name, _): &(String, u64)| {
-            let (generation, cluster) = name.rsplit_once('/')?.1.split_once('.')?;
-            Some(Claim { generation: generation.parse().ok()?, cluster: cluster.into() })
-        };
-        let mut claims = Vec::from_iter(self.world.list(OWNERS).await?.iter().filter_map(parse));
+        let listed = self.world.list(OWNERS, None).await?;
+        let mut claims = Vec::from_iter(listed.iter().filter_map(|of| Claim::parse(&of.name)));
         claims.sort_unstable_by(|a, b| b.cmp(a));
         Ok(claims)
     }
 
+    /// Only the name counts, so a claim that exists will do.
     pub(crate) async fn sign(&self, claim: &Claim) -> Result<(), Fault> {
-        self.world.put(&claim.name(), envelope::seal(SIGN, &self.world.wall_ms()).into()).await
+        match self.world.put(&claim.name(), envelope::seal(SIGN, &self.world.wall_ms()).into()).await {
+            Err(Fault::Exists(_)) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Writes a heartbeat, and the claim if it is lost. `own` is the result of [`Self::own_claim`].
+    pub(crate) async fn beat(&self, own: &[Claim]) -> Result<(), Fault> {
+        let Some(newest) = own.first() else { return Ok(()) };
+        let wall_ms =
+            self.world.wall_ms().max(newest.heartbeat.map_or(0, |last| last.wall_ms.saturating_add(1)));
+        let heartbeat = Some(Heartbeat { wall_ms, interval_ms: self.settings.interval.as_millis() as i64 });
+        self.sign(&Claim { heartbeat, ..newest.clone() }).await?;
+        let claim = Claim { heartbeat: None, ..newest.clone() };
+        if !own.contains(&claim) {
+            self.sign(&claim).await?;
+        }
+        let beats = own.iter().filter(|of| of.heartbeat.is_some());
+        self.world.delete(beats.skip(GENERATIONS - 1).map(Claim::name).collect()).await
     }
 
     pub(crate) fn is_controller(&self) -> bool {
@@ -61,47 +132,71 @@ impl<W: World> Tier<W> {
         }
     }
 
-    /// Looks at the claims, and returns this cluster's if it is the owner. The controller claims an unused prefix.
-    pub(crate) async fn own_claim(&self) -> Option<Claim> {
-        let result = self.judge_claims().await;
-        self.is_owner.set(matches!(result, Ok(Some(_))));
+    /// Fails unless this cluster may write. Returns its claims, newest first, or none until the controller has claimed
+    /// an unused prefix.
+    pub(crate) async fn own_claim(&self) -> Result<Vec<Claim>, Fault> {
+        let mut result = self.judge_claims().await;
+        if result.as_ref().is_ok_and(|own| !own.is_empty()) {
+            result = self.check_current().await.and(result);
+        }
+        self.is_owner.set(result.as_ref().is_ok_and(|own| !own.is_empty()));
         self.note(Work::Claim, result.as_ref().map(drop).map_err(Fault::to_string));
-        result.ok().flatten()
+        result
     }
 
-    async fn judge_claims(&self) -> Result<Option<Claim>, Fault> {
+    pub(crate) async fn judge_claims(&self) -> Result<Vec<Claim>, Fault> {
         let (mut claims, image) = (self.claims().await?, self.world.image());
-        let first = Claim { generation: 0, cluster: image.cluster_id.to_string() };
+        let first = Claim { generation: 0, heartbeat: None, cluster: image.cluster_id.to_string() };
         if claims.is_empty() {
-            if image
-                .tiers
-                .shelves
-                .values()
-                .flat_map(|shelf| shelf.histories.values())
-                .any(|of| !of.spans.is_empty())
-            {
-                let words = "this prefix does not hold the cluster's history: correct `storage.remote.url`, or copy all \
-                             objects to the new place";
-                return Err(Fault::Other(words.into()));
-            }
             if !self.is_controller() {
-                return Ok(None);
+                return Ok(claims);
             }
-            self.sign(&first).await?;
+            self.sign(&Claim { generation: self.judge_unclaimed(&image).await?, ..first.clone() }).await?;
             claims = self.claims().await?;
         }
-        let mut newest = claims.iter().take_while(|claim| claim.generation == claims[0].generation);
+        let mut newest = claims.iter().take_while(|claim| claim.rank() == claims[0].rank());
         let Some(other) = newest.find(|claim| claim.cluster != first.cluster) else {
-            return Ok(claims.into_iter().next());
+            claims.retain(|claim| claim.cluster == first.cluster);
+            return Ok(claims);
         };
         // Until its first upload a cluster has nothing to lose.
         if image.tiers.object_next == 0 && claims.contains(&first) && self.is_controller() {
             self.world.delete(vec![first.name()]).await?;
         }
-        Err(Fault::Other(format!(
-            "the prefix belongs to cluster {:?}, so nothing is written to it: give this cluster a prefix of its own, or \
-             take the place of the other with `highwater restore bucket`",
-            other.cluster
-        )))
+        Err(refusal(&image, &claims, &other.cluster))
+    }
+
+    /// Decides by the other objects whether this cluster may claim a prefix that has no claim. Returns the generation.
+    async fn judge_unclaimed(&self, image: &Image) -> Result<u64, Fault> {
+        match &self.lineage(&[]).await?[..] {
+            [newest, older @ ..] if **newest == *image.cluster_id => return Ok(older.len() as u64),
+            [newest, ..] => return Err(refusal(image, &[], newest)),
+            [] => {}
+        }
+        let folders = inventories(self.world.list(TOPICS, None).await?);
+        if folders.is_empty() && has_history(image) {
+            let words = "this prefix does not hold the cluster's history: correct `storage.remote.url`, or copy all \
+                         objects to the new place";
+            return Err(Fault::Other(words.into()));
+        }
+        let is_own =
+            self.is_current.get() || folders.keys().any(|of| image.tiers.shelves.contains_key(&of.0));
+        if folders.is_empty() || is_own { Ok(0) } else { Err(refusal(image, &[], "unknown")) }
+    }
+
+    /// Returns the clusters that have manifests or offsets here, the latest owner first.
+    pub(crate) async fn lineage(&self, claims: &[Claim]) -> Result<Vec<String>, Fault> {
+        let (listed, mut all) = (self.world.list(CLUSTERS, None).await?, Vec::new());
+        for cluster in BTreeSet::from_iter(listed.iter().filter_map(|of| of.name.split('/').nth(1))) {
+            // A restore raises the object numbers, so they give the order even where claims are lost.
+            let manifest = self.newest_manifest(&self.manifests(cluster).await?, &mut Vec::new()).await?;
+            let rank = claims.iter().find(|claim| claim.cluster == cluster).map(Claim::rank);
+            all.push((manifest.map(|(image, _)| image.tiers.object_next), rank, cluster.to_owned()));
+        }
+        all.sort_unstable();
+        if all.iter().all(|(_, rank, _)| rank.is_some()) {
+            all.sort_by_key(|(_, rank, _)| *rank);
+        }
+        Ok(all.into_iter().rev().map(|(.., cluster)| cluster).collect())
     }
 }

@@ -2,31 +2,36 @@
 //!
 //! | name | content |
 //! |---|---|
-//! | `owners/GENERATION.CLUSTER` | the time of the cluster's last sign of life |
-//! | `clusters/CLUSTER/manifest-REVISION` | a snapshot of the metadata |
-//! | `clusters/CLUSTER/offsets-NODE` | the offsets of the groups that the node coordinates |
-//! | `topics/TOPIC-REVISION/NUMBER` | for each partition its batches and their [`Index`], or a page; the list of these parts; its length in 4 bytes |
+//! | `owners/GENERATION.CLUSTER` | a claim, with its time |
+//! | `owners/GENERATION-alive-TIME-INTERVAL.CLUSTER` | a heartbeat, likewise |
+//! | `clusters/CLUSTER/manifest-REVISION`, `.COPY` | a snapshot of the metadata |
+//! | `clusters/CLUSTER/offsets-NODE.TIME` | the offsets of the groups that the node coordinates |
+//! | `topics/TOPIC-REVISION/NUMBER` | for each partition its batches and their [`Index`], or a page; then the [`Footer`] |
+//! | `topics/TOPIC-REVISION/patches/NUMBER/PARTITION/patch-RANDOM` | likewise, for something of that object that is lost |
 //!
 //! The metadata holds the checksum of each index and page, and an index that of each chunk of batches. So every byte that
 //! is read is checked, also the offsets and epochs that a batch's own checksum leaves out.
 
 use bytes::Bytes;
 use crc_fast::CrcAlgorithm;
-use highwater_metadata::envelope::{self, Schema};
+use highwater_metadata::envelope::{self, EnvelopeError, Schema};
 use highwater_metadata::tiers::{Extent, Folder, Part, Span};
 use highwater_shards::batch::{self, BatchHeader};
-use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex, ProducerId};
+use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex, ProducerId, Revision, TopicId};
 use highwater_shards::transaction::Aborted;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::Fault;
+use crate::chain::GAPS_FROM;
 
 pub const INDEX: Schema = Schema { name: "index of batches", kind: 32, schema: 1 };
 pub const PAGE: Schema = Schema { name: "page of spans", kind: 33, schema: 1 };
 pub const PARTS: Schema = Schema { name: "parts of an object", kind: 34, schema: 1 };
 pub const OFFSETS: Schema = Schema { name: "offsets of groups", kind: 35, schema: 1 };
 pub const SIGN: Schema = Schema { name: "claim to a bucket", kind: 36, schema: 1 };
+const LABEL: Schema = Schema { name: "label of an object", kind: 37, schema: 1 };
+pub const CLUSTERS: &str = "clusters";
 pub const TOPICS: &str = "topics";
 
 /// As on disk, a timestamp that is further ahead does not count for retention.
@@ -40,13 +45,47 @@ pub fn object_name(folder: Folder, object: u64) -> String {
     format!("{}/{object:016x}", folder_name(folder))
 }
 
-pub fn cluster_folder(cluster: &str) -> String {
-    format!("clusters/{cluster}")
+pub fn patches_name(folder: Folder) -> String {
+    format!("{}/patches", folder_name(folder))
 }
 
-/// Returns the revision of a manifest, or `None` if this is not the name of one.
-pub fn manifest_revision(name: &str) -> Option<u64> {
-    name.rsplit_once("/manifest-")?.1.parse().ok()
+pub fn patch_folder(folder: Folder, object: u64, index: PartitionIndex) -> String {
+    format!("{}/{object:016x}/{index}", patches_name(folder))
+}
+
+/// Returns the folder and the number in the name of an object with records, and whether it is a patch.
+pub fn parse_name(name: &str) -> Option<(Folder, u64, bool)> {
+    let (folder, number, is_patch) = match Vec::from_iter(name.split('/'))[..] {
+        [TOPICS, folder, number] => (folder, number, false),
+        [TOPICS, folder, "patches", number, _, _] => (folder, number, true),
+        _ => return None,
+    };
+    let ((topic, since), object) = (folder.split_once('-')?, u64::from_str_radix(number, 16).ok()?);
+    let folder = Folder(TopicId(u128::from_str_radix(topic, 16).ok()?), Revision(since.parse().ok()?));
+    (number.len() == 16 && (is_patch || object < GAPS_FROM)).then_some((folder, object, is_patch))
+}
+
+pub fn cluster_folder(cluster: &str) -> String {
+    format!("{CLUSTERS}/{cluster}")
+}
+
+pub fn manifest_name(cluster: &str, (revision, copy): (u64, u64)) -> String {
+    let name = format!("{}/manifest-{revision:020}", cluster_folder(cluster));
+    if copy == 0 { name } else { format!("{name}.{copy}") }
+}
+
+/// Returns the place of a manifest among its cluster's, or `None` if this is not the name of one.
+pub fn manifest_number(name: &str) -> Option<(u64, u64)> {
+    let number = name.rsplit_once("/manifest-")?.1;
+    let (revision, copy) = number.split_once('.').unwrap_or((number, "0"));
+    revision.parse().ok().zip(copy.parse().ok())
+}
+
+/// Returns the node and the time in the name of saved offsets; 0 if it has none.
+pub fn offsets_number(name: &str) -> Option<(&str, i64)> {
+    let number = name.rsplit_once("/offsets-")?.1;
+    let (node, time) = number.split_once('.').unwrap_or((number, "0"));
+    Some((node, time.parse().ok()?))
 }
 
 pub fn checksum(bytes: &[u8]) -> u32 {
@@ -54,10 +93,44 @@ pub fn checksum(bytes: &[u8]) -> u32 {
 }
 
 pub fn open<T: DeserializeOwned>(schema: Schema, name: &str, bytes: &[u8]) -> Result<T, Fault> {
-    envelope::open(schema, bytes).map_err(|error| Fault::Other(format!("the object {name}: {error}")))
+    envelope::open(schema, bytes).map_err(|error| match error {
+        EnvelopeError::Newer { .. } => Fault::Other(format!("the object {name}: {error}")),
+        _ => Fault::Damaged(name.into()),
+    })
 }
 
-/// Whole batches that are downloaded together.
+/// What a restore needs to know of an object's topic when it has no manifest.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Label {
+    pub topic: String,
+    pub partitions: u32,
+    pub replicas: u16,
+    /// Where the histories of the object's partitions start. It tells deleted records from lost ones.
+    pub starts: Vec<(PartitionIndex, Offset)>,
+    pub producer_id_next: ProducerId,
+}
+
+/// The end of an object: the label, which older objects and patches lack, and the list of parts. Each is followed by
+/// its length in 4 bytes.
+#[derive(Default)]
+pub struct Footer {
+    pub label: Option<Label>,
+    pub parts: Vec<Part>,
+}
+
+impl Footer {
+    pub fn parse(tail: &[u8]) -> Option<Self> {
+        fn last<T: DeserializeOwned>(schema: Schema, bytes: &[u8]) -> Option<(&[u8], T)> {
+            let (rest, len) = bytes.split_last_chunk()?;
+            let (rest, sealed) = rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*len) as usize)?);
+            Some((rest, envelope::open(schema, sealed).ok()?))
+        }
+        let (rest, parts) = last(PARTS, tail)?;
+        Some(Self { label: last(LABEL, rest).map(|(_, label)| label), parts })
+    }
+}
+
+/// Whole batches that are checked together.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Chunk {
     pub end: Offset,
@@ -77,13 +150,24 @@ pub struct Index {
 }
 
 impl Index {
-    /// Returns the chunks of `span` with their places.
-    pub fn placed(&self, span: &Span) -> impl Iterator<Item = (&Chunk, Extent)> {
-        let object = span.extent.object;
-        self.chunks.iter().scan(span.extent.at - span.bytes, move |at, chunk| {
-            *at += u64::from(chunk.len);
-            Some((chunk, Extent { object, at: *at - u64::from(chunk.len), len: chunk.len, crc: chunk.crc }))
-        })
+    /// Returns the places of the chunks of `span`.
+    pub fn extents(&self, span: &Span) -> Vec<Extent> {
+        let (object, mut end) = (span.extent.object, span.extent.at.saturating_sub(span.bytes));
+        let place = |chunk: &Chunk| {
+            end += u64::from(chunk.len);
+            Extent { object, at: end - u64::from(chunk.len), len: chunk.len, crc: chunk.crc }
+        };
+        self.chunks.iter().map(place).collect()
+    }
+
+    /// Returns the position of the first chunk that ends after `offset`.
+    pub fn find(&self, offset: Offset) -> usize {
+        self.chunks.partition_point(|chunk| chunk.end <= offset)
+    }
+
+    /// Returns the offsets of the chunk at a position.
+    pub fn offsets(&self, span: &Span, at: usize) -> std::ops::Range<Offset> {
+        self.chunks[..at].last().map_or(span.base, |before| before.end)..self.chunks[at].end
     }
 }
 
@@ -120,7 +204,7 @@ impl Writer {
         let (Index { chunks, epochs, aborted: known }, mut end) = (&mut self.index, None);
         let mut open: Vec<Aborted> = aborted.to_vec();
         for (header, offsets, batch) in records.iter().flat_map(|batch| batches(batch)) {
-            if chunks.last().is_none_or(|chunk| chunk.len >= self.chunk_bytes) {
+            if chunks.last().is_none_or(|chunk| chunk.len + header.len > self.chunk_bytes) {
                 chunks.push(Chunk { end: offsets.end, len: 0, crc: 0, newest_ms: i64::MIN });
             }
             let chunk = chunks.last_mut()?;
@@ -200,7 +284,11 @@ impl Writer {
         Extent { object: 0, at, len: sealed.len() as u32, crc: checksum(&sealed) }
     }
 
-    pub fn finish(mut self) -> (Bytes, Vec<Part>) {
+    pub fn finish(mut self, label: Option<&Label>) -> (Bytes, Vec<Part>) {
+        if let Some(label) = label {
+            let len = self.put(LABEL, label).len;
+            self.bytes.extend_from_slice(&len.to_le_bytes());
+        }
         let parts = std::mem::take(&mut self.parts);
         let len = self.put(PARTS, &parts).len;
         self.bytes.extend_from_slice(&len.to_le_bytes());

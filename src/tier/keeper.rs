@@ -3,21 +3,24 @@
 //! Retention reads only committed histories, so a failed upload or a change of leader cannot count anything twice. A
 //! keeper that has not heard of its successor does no harm: its trims are refused, and garbage stays garbage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use highwater_metadata::image::Image;
-use highwater_metadata::snapshot;
-use highwater_metadata::tiers::{Change, Folder, Garbage, History, ITEMS_MAX};
+use highwater_metadata::envelope;
+use highwater_metadata::tiers::{Change, Garbage, History, ITEMS_MAX, Span};
 use highwater_metadata::topic_config::whole_log;
-use highwater_shards::ids::{Offset, PartitionId, Revision};
+use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::LogConfig;
 use highwater_shards::time::Instant;
 
-use crate::format::{cluster_folder, folder_name, manifest_revision, object_name};
+use crate::chain::GAPS_FROM;
+use crate::format::{PAGE, checksum, folder_name, object_name, parse_name, patches_name};
+use crate::manifests::{Saved, folders};
+use crate::objects::unless_lost;
+use crate::spans::Place;
 use crate::watch::Work;
-use crate::{Fault, REQUEST_TIME_MAX, Tier, World};
+use crate::{Fault, Listed, REQUEST_TIME_MAX, Tier, World};
 
 const TICK: Duration = Duration::from_millis(500);
 /// The most pages of one history that one round unfolds, so that the manifest does not wait for a huge deletion.
@@ -25,14 +28,21 @@ const PASSES_MAX: usize = 64;
 
 #[derive(Default)]
 struct Keeper {
-    /// The revision of the last manifest that this node has written, and the folders that it has.
-    saved: (Revision, Vec<Folder>),
+    saved: Saved,
     /// When garbage was first deleted. An upload may still have been under way, so it is deleted once more.
     deleted: BTreeMap<Garbage, Instant>,
 }
 
-fn folders(image: &Image) -> impl Iterator<Item = Folder> {
-    image.tiers.shelves.values().map(|shelf| shelf.folder)
+/// Returns what may replace a page at the front of a history that starts at `start`.
+///
+/// A page that was rebuilt may name a span that was never committed, whose end would count against the other spans of
+/// its object. So unless it has the checksum of the original, it waits until it has expired, and shared objects stay.
+fn unfolded(page: &Span, mut spans: Vec<Span>, start: Offset) -> Option<Vec<Span>> {
+    if checksum(&envelope::seal(PAGE, &spans)) == page.extent.crc {
+        return Some(spans);
+    }
+    spans.retain(|span| span.sharers == 1);
+    (page.end <= start).then_some(spans)
 }
 
 /// Returns the start that retention asks for, as far as the spans at the front can tell.
@@ -54,8 +64,9 @@ impl<W: World> Tier<W> {
         let (mut keeper, mut due, mut has_failed) = (Keeper::default(), Instant::ZERO, false);
         loop {
             self.world.sleep(TICK).await;
-            // Without a manifest that has its topic, an object could not be restored.
-            let has_news = !has_failed && !folders(&self.world.image()).eq(keeper.saved.1.iter().copied());
+            // Only a manifest has the settings of a new topic.
+            let has_news =
+                !has_failed && !folders(&self.world.image()).eq(keeper.saved.folders.iter().copied());
             if !self.is_controller() || !self.is_owner.get() {
                 self.note(Work::Keep, Ok(()));
             } else if has_news || self.world.now() >= due {
@@ -71,12 +82,13 @@ impl<W: World> Tier<W> {
     }
 
     async fn keep_once(self: &Rc<Self>, keeper: &mut Keeper) -> Result<(), Fault> {
-        let Some(claim) = self.own_claim().await else { return Ok(()) };
-        let signed = self.sign(&claim).await;
+        let Some(claims) = self.own_claim().await.ok().filter(|own| !own.is_empty()) else { return Ok(()) };
+        let signed = self.beat(&claims).await;
         let retained = self.retain().await;
-        let saved = self.save(keeper).await;
-        // A full bucket takes no manifest, and still gives up what the last one does not need.
-        self.purge(keeper).await.and(signed).and(retained).and(saved)
+        let mut manifests = self.manifests(&claims[0].cluster).await?;
+        let saved = self.save(&mut keeper.saved, &mut manifests).await;
+        // A full bucket takes no manifest, and still gives up what the last ones do not need.
+        self.purge(keeper, &manifests).await.and(signed).and(retained).and(saved)
     }
 
     async fn retain(self: &Rc<Self>) -> Result<(), Fault> {
@@ -97,7 +109,9 @@ impl<W: World> Tier<W> {
                         .iter()
                         .find(|span| span.level > 0 || span.end > start)
                         .filter(|span| span.level > 0);
-                    pages.extend(page.map(|page| (shelf.folder, PartitionId { topic, index }, page.extent)));
+                    pages.extend(
+                        page.map(|&span| (topic, Place { folder: shelf.folder, index, span }, start)),
+                    );
                 }
                 for starts in starts.chunks(ITEMS_MAX).map(<[_]>::to_vec) {
                     let controller = Some(self.settings.node);
@@ -107,17 +121,16 @@ impl<W: World> Tier<W> {
                 }
             }
             let mut has_unfolded = false;
-            for (folder, partition, page) in pages {
-                // One page that is lost must not end retention for all other partitions.
-                match self.page(folder, page).await {
-                    Ok(spans) => {
-                        has_unfolded = self
-                            .world
-                            .propose(Change::Unfold { partition, page, spans })
-                            .await
-                            .map(|()| true)?
+            for (topic, place, start) in pages {
+                let (partition, page) = (PartitionId { topic, index: place.index }, place.span.extent);
+                match self.page(place).await.map(|spans| unfolded(&place.span, spans, start)) {
+                    Ok(Some(spans)) => {
+                        self.world.propose(Change::Unfold { partition, page, spans }).await?;
+                        has_unfolded = true;
                     }
-                    Err(fault @ (Fault::Missing(_) | Fault::Damaged(_))) => result = Err(fault),
+                    Ok(None) => {}
+                    // One page that is archived must not end retention for all other partitions.
+                    Err(fault) if result.is_ok() => result = Err(fault),
                     Err(fault) => return Err(fault),
                 }
             }
@@ -128,77 +141,56 @@ impl<W: World> Tier<W> {
         result
     }
 
-    /// Writes a manifest if the metadata has changed, and deletes the older ones.
-    async fn save(&self, keeper: &mut Keeper) -> Result<(), Fault> {
-        let mut image = Image::clone(&self.world.image());
-        if image.revision == keeper.saved.0 {
-            return Ok(());
-        }
-        // The defaults of a restored cluster may be shorter, and must not delete the history.
-        for id in Vec::from_iter(image.tiers.shelves.keys().copied()) {
-            let Some(topic) = image.topic_by_id(id) else { continue };
-            let (log, mut config) =
-                (whole_log(topic, &image, &self.settings.defaults), BTreeMap::clone(&topic.config));
-            config.insert("cleanup.policy".into(), "delete".into());
-            config.insert("retention.ms".into(), log.retention_ms.unwrap_or(-1).to_string());
-            config.insert(
-                "retention.bytes".into(),
-                log.retention_bytes.map_or("-1".into(), |bytes| bytes.to_string()),
-            );
-            // They may exceed a default, but not a setting.
-            for (local, limit) in [
-                ("local.retention.ms", log.retention_ms),
-                ("local.retention.bytes", log.retention_bytes.map(u64::cast_signed)),
-            ] {
-                let exceeds = |kept: i64| limit.is_some_and(|limit| kept == -1 || kept > limit);
-                config.retain(|name, kept| name != local || !kept.parse().is_ok_and(exceeds));
-            }
-            image.put_topic_config(id, config);
-        }
-        let (folder, revision) = (cluster_folder(&image.cluster_id), image.revision);
-        self.world
-            .put(&format!("{folder}/manifest-{:020}", revision.0), snapshot::encode(&image).into())
-            .await?;
-        let names = self.world.list(&folder).await?.into_iter().map(|(name, _)| name);
-        self.world
-            .delete(names.filter(|name| manifest_revision(name).is_some_and(|of| of < revision.0)).collect())
-            .await?;
-        keeper.saved = (revision, folders(&image).collect());
-        Ok(())
-    }
-
-    async fn purge(&self, keeper: &mut Keeper) -> Result<(), Fault> {
+    /// Deletes the manifests that are no longer kept, and the garbage that none of the others needs.
+    async fn purge(&self, keeper: &mut Keeper, manifests: &[Listed]) -> Result<(), Fault> {
+        let Some(oldest) = self.oldest_kept(manifests) else { return Ok(()) };
+        self.delete_listed(&manifests[..oldest]).await?;
         let (image, now) = (self.world.image(), self.world.now());
         keeper.deleted.retain(|garbage, _| image.tiers.garbage.contains_key(garbage));
-        let (mut names, mut first, mut last) = (Vec::new(), Vec::new(), Vec::new());
-        for (garbage, _) in image.tiers.garbage.iter().filter(|(_, since)| **since <= keeper.saved.0) {
+        if image.tiers.garbage.is_empty() {
+            return Ok(());
+        }
+        // If it is damaged, a later one takes its place in time.
+        let Some(manifest) = unless_lost(self.read_manifest(&manifests[oldest].name).await)? else {
+            return Ok(());
+        };
+        let decided = manifest.tiers.garbage;
+        let (mut names, mut first, mut last, mut objects) =
+            (Vec::new(), Vec::new(), Vec::new(), BTreeSet::new());
+        for (garbage, _) in image.tiers.garbage.iter().filter(|(of, since)| decided.get(*of) == Some(since)) {
             let is_last = match keeper.deleted.get(garbage) {
                 Some(at) if now < *at + 2 * REQUEST_TIME_MAX => continue,
                 at => at.is_some(),
             };
-            let folder = match garbage {
-                Garbage::Object(folder, object) => {
-                    names.push(object_name(*folder, *object));
-                    None
-                }
-                Garbage::Folder(folder) => Some(folder_name(*folder)),
-                // By then the nodes have saved the offsets that were restored.
-                Garbage::Cluster(_) if !is_last => None,
-                Garbage::Cluster(cluster) => {
+            match garbage {
+                Garbage::Object(folder, object) => _ = objects.insert((*folder, *object)),
+                Garbage::Folder(folder) if folders(&image).all(|used| used != *folder) => {
                     names.extend(
-                        self.claims()
-                            .await?
-                            .iter()
-                            .filter(|claim| claim.cluster == *cluster)
-                            .map(|claim| claim.name()),
+                        self.world.list(&folder_name(*folder), None).await?.into_iter().map(|of| of.name),
                     );
-                    Some(cluster_folder(cluster))
                 }
-            };
-            if let Some(folder) = folder {
-                names.extend(self.world.list(&folder).await?.into_iter().map(|(name, _)| name));
+                // The restore of an older release has left these.
+                Garbage::Folder(_) | Garbage::Cluster(_) => {}
             }
             if is_last { &mut last } else { &mut first }.push(garbage.clone());
+        }
+        names.extend(
+            objects
+                .iter()
+                .filter(|(_, object)| *object < GAPS_FROM)
+                .map(|(folder, object)| object_name(*folder, *object)),
+        );
+        for folder in BTreeSet::from_iter(objects.iter().map(|(folder, _)| *folder)) {
+            let patches = self.world.list(&patches_name(folder), None).await?.into_iter().map(|of| of.name);
+            names.extend(
+                patches.filter(|name| {
+                    parse_name(name).is_some_and(|(_, of, _)| objects.contains(&(folder, of)))
+                }),
+            );
+        }
+        // The round may have taken long enough for a restore to take over.
+        if !names.is_empty() && self.own_claim().await?.is_empty() {
+            return Ok(());
         }
         self.world.delete(names).await?;
         keeper.deleted.extend(first.into_iter().map(|garbage| (garbage, self.world.now())));

@@ -8,12 +8,19 @@
 #![allow(missing_docs)]
 
 mod cache;
+mod chain;
 mod claim;
 mod format;
 mod keeper;
+mod manifests;
+mod numbers;
+mod objects;
 mod offsets;
 mod reader;
+mod repair;
 mod restore;
+mod scrub;
+mod spans;
 #[cfg(test)]
 mod tests;
 mod uploader;
@@ -26,17 +33,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, LocalBoxFuture, join4, select};
+use futures_util::future::{Either, LocalBoxFuture, join5, select};
 use highwater_metadata::image::Image;
 use highwater_metadata::tiers::Change;
 use highwater_metadata::topic_config::TopicDefaults;
-use highwater_shards::ids::{NodeId, PartitionId};
+use highwater_shards::ids::{NodeId, Offset, PartitionId};
 use highwater_shards::mail::tier::Backlog;
-use highwater_shards::mail::{Answer, Op};
+use highwater_shards::mail::{Answer, Op, ReadOut};
 use highwater_shards::time::Instant;
 
 pub use self::offsets::Offsets;
-pub use self::restore::{Restore, TopicRestore};
+pub use self::restore::{Consent, Restore, TopicRestore};
+pub use self::scrub::{Findings, Hole, Scope};
 pub use self::watch::Status;
 
 /// A request to the bucket has ended within this time, or never takes effect.
@@ -49,10 +57,35 @@ pub enum Fault {
     Missing(String),
     #[error("the object {0} is damaged")]
     Damaged(String),
+    #[error("the bucket has another object {0} already, which is left as it is")]
+    Exists(String),
     #[error("{0}")]
     Denied(String),
     #[error("{0}")]
     Other(String),
+}
+
+impl Fault {
+    /// Whether the bucket works, and the bytes are gone.
+    fn is_loss(&self) -> bool {
+        matches!(self, Self::Missing(_) | Self::Damaged(_))
+    }
+}
+
+/// An object in a listing.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Listed {
+    pub name: String,
+    pub bytes: u64,
+    /// By the store's clock.
+    pub modified_ms: i64,
+}
+
+impl Listed {
+    pub fn new(name: String, bytes: u64, modified_ms: i64) -> Self {
+        Self { name, bytes, modified_ms }
+    }
 }
 
 /// The bucket, the rest of the node, and time. Names are relative to the cluster's prefix.
@@ -63,11 +96,13 @@ pub trait World: 'static {
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
     async fn sleep(&self, time: Duration);
 
+    /// Never replaces an object, but fails with [`Fault::Exists`].
     /// A failed request may have taken effect, or do so within [`REQUEST_TIME_MAX`].
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), Fault>;
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Fault>;
-    /// Returns the names and sizes of all objects below a folder.
-    async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Fault>;
+    async fn size(&self, name: &str) -> Result<u64, Fault>;
+    /// Returns the objects below a folder. It may leave out the names up to `after`.
+    async fn list(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>, Fault>;
     /// Deletes those of the objects that exist.
     async fn delete(&self, names: Vec<String>) -> Result<(), Fault>;
 
@@ -80,6 +115,16 @@ pub trait World: 'static {
     async fn run(&self, partition: PartitionId, op: Op) -> Answer;
     /// Returns the offsets of the groups that this node coordinates.
     async fn offsets(&self) -> Offsets;
+    /// Whether the group's coordinator answers, and has no offsets of it.
+    async fn is_group_deleted(&self, group: &str) -> bool;
+    /// Reads from a node as a `read_committed` consumer does. `None` means that it certainly lacks the records.
+    async fn fetch(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        from: Offset,
+        bytes_max: u32,
+    ) -> Result<Option<ReadOut>, Fault>;
     fn disk_free_bytes(&self) -> Option<u64>;
 }
 
@@ -92,6 +137,10 @@ pub struct Settings {
     /// How many objects are in memory for uploads at once; at least 1.
     pub uploads_max: usize,
     pub cache_bytes: u64,
+    /// How long an object stays after the decision to delete it.
+    pub delete_delay: Duration,
+    /// With 0, the scrub only compares listings.
+    pub scrub_bytes_per_second: u64,
     pub defaults: TopicDefaults,
 }
 
@@ -100,20 +149,38 @@ pub struct Tier<W: World> {
     pub world: W,
     settings: Settings,
     cache: RefCell<cache::Cache>,
+    readers: RefCell<reader::Readers>,
+    lookups: RefCell<spans::Lookups>,
     watch: RefCell<watch::Watch>,
     /// Whether the bucket was this cluster's at the last look.
     is_owner: Cell<bool>,
+    /// Whether the metadata is known to be as new as the bucket, or else what shows that it is not.
+    is_current: Cell<bool>,
+    newer: RefCell<Option<numbers::Progress>>,
+    /// Whether object numbers have leapt to the clock since the node started.
+    has_skipped: Cell<bool>,
 }
 
 impl<W: World> Tier<W> {
     pub fn new(world: W, settings: Settings) -> Rc<Self> {
-        let (cache, watch, is_owner) = Default::default();
-        Rc::new(Self { world, settings, cache, watch, is_owner })
+        let (cache, readers, lookups, watch, is_owner, is_current, newer, has_skipped) = Default::default();
+        Rc::new(Self {
+            world,
+            settings,
+            cache,
+            readers,
+            lookups,
+            watch,
+            is_owner,
+            is_current,
+            newer,
+            has_skipped,
+        })
     }
 
     /// Does all that nobody asks for. It never ends.
     pub async fn run(self: Rc<Self>) {
-        join4(self.watch_claim(), self.upload(), self.keep(), self.save_offsets()).await;
+        join5(self.watch_claim(), self.upload(), self.keep(), self.save_offsets(), self.scrub()).await;
     }
 
     async fn within<T>(&self, time: Duration, task: impl Future<Output = T>) -> Option<T> {

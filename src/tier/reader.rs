@@ -1,18 +1,23 @@
 //! Does the jobs that shards pass on: reads and searches of a history, and the deletion of its first records.
 
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_metadata::tiers::{Change, Extent, Folder, Span};
+use highwater_metadata::tiers::{Change, Span};
 use highwater_shards::batch;
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId};
 use highwater_shards::mail::tier::Job;
 use highwater_shards::mail::{Answer, EpochEnd, Located, PartitionError, ReadEnds, ReadError, ReadOut};
+use highwater_shards::time::Instant;
 use highwater_shards::transaction::Aborted;
-use serde::de::DeserializeOwned;
 
-use crate::format::{self, INDEX, Index, PAGE, batches, object_name};
+use crate::cache::{IDLE_TIME, RUN_BYTES_MAX, bytes_of, run_of};
+use crate::format::{INDEX, Index, batches};
+use crate::repair::cause;
+use crate::spans::{Place, Source, Walk};
 use crate::watch::Work;
 use crate::{Fault, Tier, World};
 
@@ -20,18 +25,31 @@ use crate::{Fault, Tier, World};
 /// download goes on, and the consumer asks again.
 const READ_WAIT: Duration = Duration::from_secs(1);
 const OTHER_WAIT: Duration = Duration::from_secs(10);
-/// The most chunks that are downloaded ahead of a reader.
-const AHEAD_CHUNKS: usize = 6;
-/// A smaller answer is copied, so that it does not keep a whole chunk in memory while it waits for its client.
+/// The most requests that are sent ahead of a reader.
+const AHEAD_RUNS: u64 = 6;
+/// A smaller answer is copied, so that it does not keep a whole download in memory while it waits for its client.
 const COPIED_BYTES_MAX: usize = 256 * 1024;
 
-/// A span of batches that [`Tier::seek`] has found.
-struct Leaf {
-    folder: Folder,
-    span: Span,
-    index: Index,
-    /// The leader epoch of the batch before it.
-    epoch_before: Option<LeaderEpoch>,
+/// The partitions that were read in this period and in the one before. They share the room for reading ahead.
+#[derive(Default)]
+pub(crate) struct Readers {
+    current: BTreeSet<PartitionId>,
+    before: usize,
+    since: Instant,
+}
+
+impl Readers {
+    fn add(&mut self, partition: PartitionId, now: Instant) {
+        if now >= self.since + IDLE_TIME {
+            let before = if now < self.since + 2 * IDLE_TIME { self.current.len() } else { 0 };
+            *self = Self { current: BTreeSet::new(), before, since: now };
+        }
+        self.current.insert(partition);
+    }
+
+    fn count(&self) -> u64 {
+        self.current.len().max(self.before).max(1) as u64
+    }
 }
 
 impl<W: World> Tier<W> {
@@ -41,27 +59,24 @@ impl<W: World> Tier<W> {
         match self.within(wait, self.try_job(partition, &job)).await {
             Some(Ok(answer)) => answer,
             Some(Err(fault)) if !matches!(job, Job::Delete { .. }) => {
-                let image = self.world.image();
-                let topic = image.topic_by_id(partition.topic).map_or("a deleted topic", |topic| &topic.name);
-                let at = if let Job::Read { from, .. } = job {
-                    format!(" at offset {from}")
-                } else {
-                    String::new()
-                };
-                self.note(
-                    Work::Read,
-                    Err(format!("{topic}/{} cannot be read{at}: {fault}", partition.index)),
-                );
+                self.note_unread(partition, &job, &fault.to_string());
                 job.failed()
             }
             _ => job.late(),
         }
     }
 
+    fn note_unread(&self, partition: PartitionId, job: &Job, why: &str) {
+        let image = self.world.image();
+        let topic = image.topic_by_id(partition.topic).map_or("a deleted topic", |topic| &topic.name);
+        let at = if let Job::Read { from, .. } = job { format!(" at offset {from}") } else { String::new() };
+        self.note(Work::Read, Err(format!("{topic}/{} cannot be read{at}: {why}", partition.index)));
+    }
+
     async fn try_job(self: &Rc<Self>, partition: PartitionId, job: &Job) -> Result<Answer, Fault> {
         match *job {
             Job::Read { from, ref ends, .. } => {
-                let read = self.read(partition, job).await;
+                let read = self.read(partition, from, job).await;
                 // Retention may have deleted the object meanwhile.
                 Ok(match (self.start_of(partition), read) {
                     (log_start, _) if from < log_start => {
@@ -69,7 +84,7 @@ impl<W: World> Tier<W> {
                             Some(ReadEnds { high_watermark: ends.high_watermark.max(log_start), log_start });
                         Answer::Read(Err(ReadError { error: PartitionError::OffsetOutOfRange, ends }))
                     }
-                    (_, read) => read?.map_or_else(|| job.late(), |out| Answer::Read(Ok(out))),
+                    (_, read) => read?,
                 })
             }
             Job::Search { at_ms, below, local } => {
@@ -98,129 +113,191 @@ impl<W: World> Tier<W> {
         self.world.image().history(partition).map_or(Offset::ZERO, |(_, history)| history.start)
     }
 
-    pub(crate) async fn page(self: &Rc<Self>, folder: Folder, page: Extent) -> Result<Vec<Span>, Fault> {
-        self.decoded(PAGE, folder, page).await
-    }
-
-    async fn decoded<T: DeserializeOwned>(
-        self: &Rc<Self>,
-        schema: highwater_metadata::envelope::Schema,
-        folder: Folder,
-        extent: Extent,
-    ) -> Result<T, Fault> {
-        format::open(schema, &object_name(folder, extent.object), &self.load(folder, extent).await?)
-    }
-
-    /// Finds the first span of batches that ends after `from` and is `wanted`. A page is wanted if any of its spans is.
+    /// Finds the first span of batches that ends after `from` and is `wanted`, and the leader epoch before it.
     async fn seek(
         self: &Rc<Self>,
         partition: PartitionId,
         from: Offset,
         wanted: impl Fn(&Span) -> bool,
-    ) -> Result<Option<Leaf>, Fault> {
-        let image = self.world.image();
-        let Some((folder, history)) = image.history(partition) else { return Ok(None) };
-        let (mut ahead, mut epoch_before) = (Vec::from_iter(history.spans.iter().rev().copied()), None);
-        drop(image);
-        while let Some(span) = ahead.pop() {
-            if span.end <= from || !wanted(&span) {
-                epoch_before = Some(span.epochs.1);
-            } else if span.level > 0 {
-                ahead.extend(self.page(folder, span.extent).await?.into_iter().rev());
-            } else {
-                let index = self.decoded(INDEX, folder, span.extent).await?;
-                return Ok(Some(Leaf { folder, span, index, epoch_before }));
+    ) -> Result<Option<(Place, Option<LeaderEpoch>)>, Fault> {
+        let walk =
+            self.world.image().history(partition).map(|(folder, of)| Walk::new(folder, partition.index, of));
+        let Some(mut walk) = walk else { return Ok(None) };
+        while let Some(place) = walk.next(self, |span| span.end > from && wanted(span)).await? {
+            if place.span.level == 0 {
+                return Ok(Some((place, walk.skipped.map(|span| span.epochs.1))));
             }
         }
         Ok(None)
     }
 
-    /// Returns batches of one chunk, or `None` if the history does not reach the offset.
-    async fn read(self: &Rc<Self>, partition: PartitionId, job: &Job) -> Result<Option<ReadOut>, Fault> {
+    async fn read(self: &Rc<Self>, partition: PartitionId, from: Offset, job: &Job) -> Result<Answer, Fault> {
+        self.readers.borrow_mut().add(partition, self.world.now());
+        if let Job::Read { bytes_max: 0, first_whole: false, ends, .. } = job {
+            return Ok(Answer::Read(Ok(ends.clone())));
+        }
+        let Some((place, _)) = self.seek(partition, from, |_| true).await? else { return Ok(job.late()) };
+        let read = async |source: &Source| {
+            let index: Index = self.decoded(INDEX, source).await?;
+            if index.find(from) == index.chunks.len() {
+                return Err(Fault::Damaged(source.name.to_string()));
+            }
+            self.take(partition, source, &index, job).await
+        };
+        match self.on_any_source(place, from, read).await {
+            Err(loss) if loss.is_loss() && from >= self.start_of(partition) => {
+                self.note_unread(partition, job, &cause(place, &loss));
+                // Clients report a loss and retry a failure, so it is a loss only once no replica could repair it.
+                let error = match self.known_hole(place, from) {
+                    Some((from, to)) => PartitionError::Damaged { from, to: Some(to) },
+                    None => PartitionError::StorageFailed,
+                };
+                Ok(Answer::Read(Err(error.into())))
+            }
+            read => read,
+        }
+    }
+
+    fn known_hole(&self, place: Place, at: Offset) -> Option<(Offset, Offset)> {
+        let watch = self.watch.borrow();
+        let hole = watch
+            .suspects
+            .get(&place.key())?
+            .1
+            .iter()
+            .find(|hole| (hole.first..=hole.last).contains(&at.0))?;
+        Some((Offset(hole.first), Offset(hole.last + 1)))
+    }
+
+    /// Answers with the batches of as many whole chunks as fit, or else with some of one.
+    async fn take(
+        self: &Rc<Self>,
+        partition: PartitionId,
+        Source { name, span }: &Source,
+        index: &Index,
+        job: &Job,
+    ) -> Result<Answer, Fault> {
         let Job::Read { from, bytes_max, first_whole, is_committed, ref ends } = *job else {
-            return Ok(None);
+            return Ok(job.late());
         };
-        let Some(Leaf { folder, span, index, .. }) = self.seek(partition, from, |_| true).await? else {
-            return Ok(None);
-        };
-        let Some((chunk, extent)) = index.placed(&span).find(|(chunk, _)| chunk.end > from) else {
-            return Ok(None);
-        };
-        let bytes = self.load(folder, extent).await?;
+        let (first, all) = (index.find(from), index.extents(span));
+        let extents =
+            run_of(&all[first..], (bytes_max as u64).min(RUN_BYTES_MAX).min(self.settings.cache_bytes / 4));
+        // The rest of a chunk that does not fit must wait in the cache, so the fetch goes on without it until there is room.
+        if !first_whole && bytes_of(extents) > bytes_max as u64 && !self.cache.borrow().has(name, extents[0])
+        {
+            self.load_ahead(name, extents);
+            return Ok(Answer::Read(Ok(ends.clone())));
+        }
         let below = ends.first_unstable.filter(|_| is_committed).unwrap_or(ends.high_watermark);
         let (mut taken, mut size, mut end) = (Vec::new(), 0, from);
-        for (_, offsets, batch) in batches(&bytes).skip_while(|(_, offsets, _)| offsets.end <= from) {
-            let is_owed = taken.is_empty() && first_whole;
-            if !is_owed && (size + batch.len() > bytes_max || offsets.start >= below) {
-                break;
+        'chunks: for (at, extent) in extents.iter().enumerate() {
+            let bytes = match self.load(name, &extents[at..]).await {
+                Err(_) if at > 0 => break,
+                bytes => bytes?,
+            };
+            for (_, offsets, batch) in batches(&bytes).skip_while(|(_, offsets, _)| offsets.end <= from) {
+                let is_owed = taken.is_empty() && first_whole;
+                if !is_owed && (size + batch.len() > bytes_max || offsets.start >= below) {
+                    break 'chunks;
+                }
+                taken.push(bytes.slice_ref(batch));
+                (size, end) = (size + batch.len(), offsets.end);
             }
-            taken.push(batch);
-            (size, end) = (size + batch.len(), offsets.end);
+            self.cache.borrow_mut().finish(name, *extent, self.world.now());
         }
-        let own = |batch: &&[u8]| {
-            if size < COPIED_BYTES_MAX { Bytes::copy_from_slice(batch) } else { bytes.slice_ref(batch) }
-        };
+        if size < COPIED_BYTES_MAX {
+            taken.iter_mut().for_each(|batch| *batch = Bytes::copy_from_slice(batch));
+        }
         // One whose marker lies before the records would hide the producer's next transaction.
         let among =
             index.aborted.iter().filter(|&&(_, first, last)| is_committed && from < last && first < end);
         let mut aborted = Vec::from_iter(among.map(|&(producer, first, _)| Aborted { first, producer }));
         aborted.sort_unstable();
-        // A reader who takes little of a large chunk, like the admin page, may want no more.
-        if end == chunk.end || size >= COPIED_BYTES_MAX {
-            let (tier, next) = (Rc::clone(self), chunk.end);
-            self.world.spawn(Box::pin(async move { _ = tier.read_ahead(partition, next).await }));
+        // A reader who takes little, like the admin page, may want no more.
+        if end >= index.chunks[first].end || size >= COPIED_BYTES_MAX {
+            let tier = Rc::clone(self);
+            self.world.spawn(Box::pin(async move { _ = tier.read_ahead(partition, end).await }));
         }
         self.note(Work::Read, Ok(()));
-        Ok(Some(ReadOut { records: taken.iter().map(own).collect(), aborted, ..ends.clone() }))
+        Ok(Answer::Read(Ok(ReadOut { records: taken, aborted, ..ends.clone() })))
     }
 
     async fn read_ahead(self: &Rc<Self>, partition: PartitionId, mut from: Offset) -> Option<()> {
-        let (mut chunks, mut bytes) = (0, 0);
-        loop {
-            let Leaf { folder, span, index, .. } = self.seek(partition, from, |_| true).await.ok()??;
-            for (_, extent) in index.placed(&span).filter(|(chunk, _)| chunk.end > from) {
-                (chunks, bytes) = (chunks + 1, bytes + u64::from(extent.len));
-                if chunks > AHEAD_CHUNKS || bytes > self.settings.cache_bytes / 4 {
+        let share = self.settings.cache_bytes / 2 / self.readers.borrow().count();
+        let (run_bytes, mut left) = ((share / 2).min(RUN_BYTES_MAX), share.min(AHEAD_RUNS * RUN_BYTES_MAX));
+        for _ in 0..AHEAD_RUNS {
+            let source = self.seek(partition, from, |_| true).await.ok()??.0.original();
+            let index: Index = self.decoded(INDEX, &source).await.ok()?;
+            let extents = index.extents(&source.span);
+            for at in index.find(from)..extents.len() {
+                let run = run_of(&extents[at..], run_bytes);
+                let is_cached = self.cache.borrow().has(&source.name, run[0]);
+                if !(is_cached || (bytes_of(run) <= left && self.load_ahead(&source.name, run))) {
                     return None;
                 }
-                drop(self.begin_load(folder, extent, self.settings.cache_bytes / 2)?);
+                left = left.checked_sub(run[0].len.into())?;
             }
-            from = span.end;
+            from = source.span.end;
         }
+        None
     }
 
     async fn search(self: &Rc<Self>, partition: PartitionId, at_ms: i64) -> Result<Option<Located>, Fault> {
         let mut from = self.start_of(partition);
-        while let Some(Leaf { folder, span, index, .. }) =
-            self.seek(partition, from, |span| span.newest_ms >= at_ms).await?
-        {
-            for (_, extent) in
-                index.placed(&span).filter(|(chunk, _)| chunk.end > from && chunk.newest_ms >= at_ms)
-            {
-                let bytes = self.load(folder, extent).await?;
-                for (header, _, batch) in batches(&bytes).filter(|(_, offsets, _)| offsets.end > from) {
-                    if let Some(found) = batch::first_at_or_after(&header, batch, from, at_ms) {
-                        let leader_epoch = LeaderEpoch::from_wire(header.leader_epoch);
-                        return Ok(Some(Located {
-                            offset: found.offset,
-                            timestamp_ms: Some(found.timestamp_ms),
-                            leader_epoch,
-                        }));
-                    }
-                }
+        while let Some((place, _)) = self.seek(partition, from, |span| span.newest_ms >= at_ms).await? {
+            from = from.max(place.span.base);
+            let search = async |source: &Source| self.search_chunk(source, from, at_ms).await;
+            match self.on_any_source(place, from, search).await? {
+                ControlFlow::Break(found) => return Ok(Some(found)),
+                ControlFlow::Continue(next) => from = next,
             }
-            from = span.end;
         }
         Ok(None)
     }
 
+    /// Searches the chunk that holds `from`, or says where to go on.
+    async fn search_chunk(
+        self: &Rc<Self>,
+        source: &Source,
+        from: Offset,
+        at_ms: i64,
+    ) -> Result<ControlFlow<Located, Offset>, Fault> {
+        let index: Index = self.decoded(INDEX, source).await?;
+        let Some(at) = (index.find(from)..index.chunks.len()).find(|at| index.chunks[*at].newest_ms >= at_ms)
+        else {
+            return Ok(ControlFlow::Continue(source.span.end));
+        };
+        let (offsets, extent) = (index.offsets(&source.span, at), index.extents(&source.span)[at]);
+        if from < offsets.start {
+            return Ok(ControlFlow::Continue(offsets.start));
+        }
+        let bytes = self.load(&source.name, &[extent]).await?;
+        self.cache.borrow_mut().finish(&source.name, extent, self.world.now());
+        for (header, _, batch) in batches(&bytes).filter(|(_, offsets, _)| offsets.end > from) {
+            if let Some(found) = batch::first_at_or_after(&header, batch, from, at_ms) {
+                let (timestamp_ms, leader_epoch) =
+                    (Some(found.timestamp_ms), LeaderEpoch::from_wire(header.leader_epoch));
+                return Ok(ControlFlow::Break(Located { offset: found.offset, timestamp_ms, leader_epoch }));
+            }
+        }
+        Ok(ControlFlow::Continue(offsets.end))
+    }
+
     async fn epoch_end(self: &Rc<Self>, partition: PartitionId, local: EpochEnd) -> Result<EpochEnd, Fault> {
         let (asked, start) = (local.epoch, self.start_of(partition));
-        let Some(Leaf { index, epoch_before, .. }) =
-            self.seek(partition, start, |span| span.epochs.1 > asked).await?
+        let Some((place, epoch_before)) = self.seek(partition, start, |span| span.epochs.1 > asked).await?
         else {
             let last = self.world.image().tiered(partition).and_then(|tiered| tiered.last_epoch);
             return Ok(EpochEnd { epoch: last.map_or(asked, |last| last.min(asked)), ..local });
+        };
+        let Span { base, end, epochs: (first, last), .. } = place.span;
+        let index = match self.decoded::<Index>(INDEX, &place.original()).await {
+            // The latest end that is possible lets no consumer think that its records were truncated.
+            Err(fault) if fault.is_loss() => {
+                Index { epochs: vec![(first, base), (last, end)], ..Index::default() }
+            }
+            index => index?,
         };
         let next = index.epochs.partition_point(|(epoch, _)| *epoch <= asked);
         let epoch = index.epochs[..next]

@@ -13,14 +13,14 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use highwater_metadata::image::Image;
-use highwater_metadata::tiers::{Change, Folder, ITEMS_MAX, Intent, Part};
+use highwater_metadata::tiers::{Change, Folder, Garbage, ITEMS_MAX, Intent, Part};
 use highwater_metadata::topic_config::is_copied;
-use highwater_shards::ids::{Offset, PartitionId, TopicId};
+use highwater_shards::ids::{Offset, PartitionId, ProducerId, TopicId};
 use highwater_shards::mail::tier::Backlog;
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::Instant;
 
-use crate::format::{Writer, object_name};
+use crate::format::{Label, Writer, object_name};
 use crate::watch::Work;
 use crate::{Fault, Tier, World};
 
@@ -29,7 +29,8 @@ const SURVEY_EVERY: Duration = Duration::from_millis(250);
 const SMALL_EVERY: Duration = Duration::from_millis(500);
 /// A shard reads this much in one turn.
 const READ_BYTES: u32 = 256 * 1024;
-const CHUNK_BYTES_MAX: u64 = 4 << 20;
+/// A fetch takes several whole chunks, so that nothing has to be kept for the next one.
+const CHUNK_BYTES_MAX: u64 = 128 * 1024;
 
 struct Lane {
     topic: TopicId,
@@ -71,7 +72,7 @@ impl<W: World> Tier<W> {
                 let nonces = &nonces;
                 running.push(async move { (self.run_lane(&mut lane, nonces).await, lane) });
             }
-            if self.world.now() >= tidied + self.retry_time() {
+            if self.is_current.get() && self.world.now() >= tidied + self.retry_time() {
                 tidied = self.world.now();
                 self.tidy(&backlog, &nonces.borrow());
             }
@@ -163,13 +164,28 @@ impl<W: World> Tier<W> {
     }
 
     async fn run_lane(&self, lane: &mut Lane, nonces: &RefCell<BTreeSet<u64>>) -> Result<(), Fault> {
+        if !self.has_skipped.get() {
+            self.skip_numbers(0, ProducerId(0)).await?;
+            self.has_skipped.set(true);
+        }
         let (image, mut objects) = (self.world.image(), Vec::new());
         let mut cursors = Vec::from_iter(lane.partitions.iter().map(|of| Cursor::new(of, &image)));
+        let label = image.topic_by_id(lane.topic).map(|topic| Label {
+            topic: topic.name.to_string(),
+            partitions: topic.partitions.len() as u32,
+            replicas: topic.partitions.front().map_or(1, |state| state.replicas.len() as u16),
+            starts: lane
+                .partitions
+                .iter()
+                .zip(&cursors)
+                .map(|(of, at)| (of.partition.index, at.start))
+                .collect(),
+            producer_id_next: image.producer_id_next,
+        });
         for number in 0..lane.objects {
             let capacity =
                 lane.partitions.iter().map(|of| of.bytes + 1024).sum::<u64>().min(self.settings.object_bytes);
-            let chunk_bytes = (self.settings.object_bytes / 4).min(CHUNK_BYTES_MAX) as u32;
-            let mut writer = Writer::new(capacity as usize + 2 * READ_BYTES as usize, chunk_bytes);
+            let mut writer = self.writer(capacity as usize + 2 * READ_BYTES as usize);
             for (of, cursor) in lane.partitions.iter().zip(&mut cursors) {
                 let pages = image
                     .history(of.partition)
@@ -182,7 +198,9 @@ impl<W: World> Tier<W> {
                     lane.unread.push(of.partition);
                 }
             }
-            objects.extend((!writer.parts.is_empty()).then(|| (self.world.random(), writer.finish())));
+            objects.extend(
+                (!writer.parts.is_empty()).then(|| (self.world.random(), writer.finish(label.as_ref()))),
+            );
         }
         drop(image);
         // The survey was out of date, and the next one may be too.
@@ -203,6 +221,10 @@ impl<W: World> Tier<W> {
             nonces.borrow_mut().remove(&nonce);
         }
         result
+    }
+
+    pub(crate) fn writer(&self, capacity: usize) -> Writer {
+        Writer::new(capacity, (self.settings.object_bytes / 4).min(CHUNK_BYTES_MAX) as u32)
     }
 
     /// Adds a partition's next records to the object, until that is full. Returns `false` if a read has failed.
@@ -241,9 +263,22 @@ impl<W: World> Tier<W> {
             self.world.image().tiers.intents.iter().find(|(_, of)| **of == intent).map(|(object, _)| *object);
         let object = begun.ok_or_else(|| Fault::Other("the controller has given an upload up".into()))?;
         let len = bytes.len() as u64;
-        self.world.put(&object_name(lane.folder, object), bytes).await?;
+        let created = self.create(&object_name(lane.folder, object), bytes).await;
+        if let Err(Fault::Exists(_)) = created {
+            self.has_skipped.set(false);
+            while self.disown(lane.folder, object).await.is_err() {
+                self.world.sleep(self.retry_time()).await;
+            }
+        }
+        created?;
         self.watch.borrow_mut().status.uploaded_bytes += len;
         Ok(object)
+    }
+
+    /// Ends an upload without deleting the object of its number, which may be somebody else's.
+    pub(crate) async fn disown(&self, folder: Folder, object: u64) -> Result<(), Fault> {
+        self.world.propose(Change::Abandon(object)).await?;
+        self.world.propose(Change::Purged(vec![Garbage::Object(folder, object)])).await
     }
 
     async fn commit(&self, object: u64, parts: Vec<Part>) {
@@ -257,6 +292,8 @@ impl<W: World> Tier<W> {
 
 /// Where a partition's next span begins, and where its next read does. They differ if the disk has lost records.
 struct Cursor {
+    /// Where the history starts.
+    start: Offset,
     base: Offset,
     next: Offset,
 }
@@ -264,10 +301,12 @@ struct Cursor {
 impl Cursor {
     fn new(backlog: &Backlog, image: &Image) -> Self {
         match image.history(backlog.partition).map(|(_, history)| history.start..history.end()) {
-            Some(known) if !known.is_empty() => Self { base: known.end, next: backlog.from.max(known.end) },
+            Some(known) if !known.is_empty() => {
+                Self { start: known.start, base: known.end, next: backlog.from.max(known.end) }
+            }
             known => {
                 let base = known.map_or(backlog.from, |known| known.end.max(backlog.from));
-                Self { base, next: base }
+                Self { start: base, base, next: base }
             }
         }
     }

@@ -9,7 +9,8 @@ use highwater_shards::mail::tier::Backlog;
 use highwater_shards::time::{Instant, LogLimit};
 use serde::{Deserialize, Serialize};
 
-use crate::{Tier, World};
+use crate::spans::{Place, PlaceKey};
+use crate::{Hole, Tier, World};
 
 /// The growth of the backlog is measured over one to two times this.
 const GROWTH_TIME: Duration = Duration::from_secs(30);
@@ -18,6 +19,7 @@ const READ_FAULT_TIME: Duration = Duration::from_secs(300);
 
 /// The state of one node's use of the bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Status {
     pub problem: Option<String>,
     /// What this node's replicas hold and the bucket does not.
@@ -31,6 +33,10 @@ pub struct Status {
     pub uploaded_bytes: u64,
     pub downloaded_bytes: u64,
     pub cache_bytes: u64,
+    /// The ranges of offsets that this node has found lost, and could not repair.
+    pub holes: u64,
+    pub repairs: u64,
+    pub scrubbed_bytes: u64,
 }
 
 /// What can fail. The first problem is the one that is shown.
@@ -40,12 +46,16 @@ pub(crate) enum Work {
     Upload,
     Keep,
     Offsets,
+    Holes,
     Read,
+    Scrub,
 }
 
 #[derive(Default)]
 pub(crate) struct Watch {
     pub status: Status,
+    /// The spans that could not be read, with their holes once they are checked.
+    pub suspects: BTreeMap<PlaceKey, (Place, Vec<Hole>)>,
     problems: BTreeMap<Work, (Instant, String)>,
     limits: BTreeMap<Work, LogLimit>,
     /// Since when the records before an offset wait.
@@ -55,6 +65,10 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
+    pub fn holes(&self) -> impl Iterator<Item = &Hole> {
+        self.suspects.values().flat_map(|(_, holes)| holes)
+    }
+
     pub fn waiting_since(&self, partition: PartitionId) -> Option<Instant> {
         self.waiting.get(&partition).map(|(since, _)| *since)
     }
@@ -64,7 +78,12 @@ impl<W: World> Tier<W> {
     pub fn status(&self) -> Status {
         let watch = self.watch.borrow();
         let problem = watch.problems.values().next().map(|(_, words)| words.clone());
-        Status { problem, cache_bytes: self.cache.borrow().bytes, ..watch.status.clone() }
+        Status {
+            problem,
+            holes: watch.holes().count() as u64,
+            cache_bytes: self.cache.borrow().bytes,
+            ..watch.status.clone()
+        }
     }
 
     pub(crate) fn note(&self, work: Work, result: Result<(), String>) {

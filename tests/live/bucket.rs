@@ -18,6 +18,7 @@ fn start(home: &Home, bucket: Option<&Path>) -> Engine {
     let remote = &mut config.storage.remote;
     remote.url = bucket.map(|folder| format!("file://{}", folder.display()));
     (remote.interval, remote.object_bytes) = (Duration::from_millis(200), 128 << 10);
+    remote.delete_delay = Duration::ZERO;
     Engine::start(config).unwrap()
 }
 

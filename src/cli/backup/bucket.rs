@@ -3,12 +3,13 @@
 use std::io::Write;
 
 use clap::Args;
+use highwater_shards::reactor::clock;
 use serde_json::json;
 
 use crate::cli::AdminArgs;
 use crate::cli::output::{Table, count, printable, refused, show, size};
 use crate::cli::progress::step;
-use crate::error::Failure;
+use crate::error::{ExitStatus, Failure};
 use crate::runtime::bucket::Report;
 
 /// The arguments of `highwater restore bucket`.
@@ -20,15 +21,40 @@ pub struct BucketArgs {
     /// Go on although the old cluster wrote to the bucket a moment ago
     #[arg(long, requires = "yes")]
     force: bool,
+    /// Restore although the bucket has gaps; consumers pass over them
+    #[arg(long)]
+    accept_loss: bool,
+    /// Write nothing to the bucket and leave it to its cluster, which may be running
+    #[arg(long, conflicts_with = "force")]
+    read_only: bool,
+    /// Take the topics, settings and offsets of so many seconds ago, to get back what was deleted since
+    #[arg(long, value_name = "SECONDS")]
+    ago: Option<u32>,
     #[command(flatten)]
     admin: AdminArgs,
 }
 
 pub(super) fn restore(args: &BucketArgs, out: &mut dyn Write) -> Result<(), Failure> {
+    let until_ms = args.ago.map(|seconds| clock::wall_ms() - i64::from(seconds) * 1000);
     let ask = |apply: bool| {
-        args.admin.post::<Report>("/bucket/restore", &json!({"apply": apply, "force": args.force}))
+        let orders = [
+            ("apply", json!(apply)),
+            ("force", json!(args.force)),
+            ("accept_loss", json!(args.accept_loss)),
+            ("read_only", json!(args.read_only)),
+            ("until_ms", json!(until_ms)),
+        ];
+        // An older node refuses the orders that it does not know.
+        let given = orders.into_iter().filter(|(_, value)| !value.is_null() && *value != false);
+        args.admin.post::<Report>("/bucket/restore", &given.collect())
     };
     let plan = ask(false)?;
+    if plan.has_losses && !args.accept_loss {
+        show(out, args.admin.json, &describe(&plan), &json!(plan))?;
+        let words = "nothing was changed, because the bucket has gaps: put the objects back from a copy or an older \
+                     version, or else add --accept-loss to restore all the rest";
+        return Err(Failure::new(ExitStatus::Damaged, words));
+    }
     if !args.yes {
         let text = format!("{}\nnothing was changed: add --yes to restore", describe(&plan));
         return show(out, args.admin.json, &text, &json!(plan));
@@ -55,9 +81,23 @@ fn describe(plan: &Report) -> String {
             size(topic.bytes),
         ]);
     }
+    let mut ranges = Table::figures(&["PARTITION", "START", "END"]);
+    for topic in &plan.tiered {
+        for (index, range) in &topic.ranges {
+            ranges.row([
+                printable(&format!("{}/{index}", topic.name)),
+                range.start.to_string(),
+                range.end.to_string(),
+            ]);
+        }
+    }
+    let age =
+        |seconds: Option<i64>| seconds.map_or("none".into(), |seconds| format!("saved {seconds} s ago"));
     let mut lines = vec![
         format!("the bucket holds cluster {cluster}, which last wrote to it {silent} s ago{warning}"),
         table.render("  ").trim_end().to_owned(),
+        ranges.render("  ").trim_end().to_owned(),
+        format!("metadata: {}; groups: {}", age(plan.manifest_age_seconds), age(plan.offsets_age_seconds)),
         format!("with {}, {} and the offsets of {}", count(plan.users, "user"), count(plan.acls, "ACL"), count(plan.groups, "group")),
         "missing: records that were not uploaded yet, open transactions, and the state of queues and services".into(),
     ];

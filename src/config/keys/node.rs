@@ -200,6 +200,14 @@ pub(super) const KEYS: &[Key] = &[
         ]
     ),
     key!(
+        "storage.remote.ca_file",
+        Or("none", FilePath),
+        |c| c.storage.remote.ca_file,
+        [
+            "The certificates of a private CA, in PEM, which are trusted for the endpoint beside those of the system."
+        ]
+    ),
+    key!(
         "storage.remote.host_identity",
         Flag,
         |c| c.storage.remote.host_identity,
@@ -214,6 +222,22 @@ pub(super) const KEYS: &[Key] = &[
         [
             "How long records wait for an object to fill, and how often retention runs and the metadata is saved in the",
             "bucket. It is about what a restore loses. Less costs more requests.",
+        ]
+    ),
+    key!(
+        "storage.remote.delete_delay_ms",
+        ms(0, 2_592_000_000),
+        |c| c.storage.remote.delete_delay,
+        [
+            "How long objects stay in the bucket after their records were deleted, and how far a restore can go back."
+        ]
+    ),
+    key!(
+        "storage.remote.scrub_bytes_per_second",
+        size(0, 1024 * GIB, 1),
+        |c| c.storage.remote.scrub_bytes_per_second,
+        [
+            "How fast the controller downloads the bucket to find damage. 0: it only looks for missing objects."
         ]
     ),
     key!(

@@ -1,6 +1,11 @@
 //! The thread `bucket`, which runs the tasks of [`highwater_tier`] and gives them the bucket, the shards and the control
 //! core. It stays off the shards' cores, and ends with the node.
 
+mod calls;
+mod checksums;
+mod credentials;
+mod faults;
+mod provider;
 mod restore;
 mod store;
 
@@ -14,21 +19,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join_all};
-use highwater_shards::ids::PartitionId;
+use highwater_shards::ids::{NodeId, Offset, PartitionId};
 use highwater_shards::mail::tier::{Backlog, Notice, Order};
-use highwater_shards::mail::{Answer, Op, PartitionError, Token};
+use highwater_shards::mail::{Answer, Op, PartitionError, ReadOut, Token};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
 use highwater_shards::time::Instant;
 pub(crate) use highwater_tier::Status;
-use highwater_tier::{Fault, Offsets, Settings, Tier, World};
+use highwater_tier::{Fault, Findings, Listed, Offsets, Scope, Settings, Tier, World};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{LocalSet, spawn_local};
 
 pub(crate) use self::restore::{Orders, Report};
 use self::store::Store;
-use super::{Command, NodeError, ask};
+use super::{Command, NodeClient, NodeError, ask};
 use crate::config::{Config, CorePlan, Remote};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
@@ -43,13 +48,14 @@ const STATUS_EVERY: Duration = Duration::from_millis(250);
 const JOBS_MAX: usize = 4096;
 const UPLOADS_MAX: u64 = 8;
 
-type Restoring = (Orders, oneshot::Sender<Result<Report, String>>);
+/// What an operator has asked for. One runs at a time.
+type Task = Box<dyn FnOnce(Rc<Tier<Node>>) -> LocalBoxFuture<'static, ()> + Send>;
 
 /// What the admin port has of the thread.
 #[derive(Clone)]
 pub(crate) struct Bucket {
     status: watch::Receiver<Status>,
-    restores: mpsc::Sender<Restoring>,
+    tasks: mpsc::Sender<Task>,
 }
 
 impl Bucket {
@@ -58,8 +64,24 @@ impl Bucket {
     }
 
     pub async fn restore(&self, orders: Orders) -> Result<Report, String> {
+        self.run(async move |tier| restore::run(&tier, orders).await).await
+    }
+
+    pub async fn verify(&self, scope: Scope) -> Result<Findings, String> {
+        self.run(async move |tier| tier.verify(&scope).await.map_err(|fault| fault.to_string())).await
+    }
+
+    pub async fn resume(&self) -> Result<bool, String> {
+        self.run(async |tier| tier.resume().await.map_err(|fault| fault.to_string())).await
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        task: impl AsyncFnOnce(Rc<Tier<Node>>) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
         let (reply, report) = oneshot::channel();
-        self.restores.try_send((orders, reply)).map_err(|_| "another restore is under way")?;
+        let task: Task = Box::new(|tier| Box::pin(async move { _ = reply.send(task(tier).await) }));
+        self.tasks.try_send(task).map_err(|_| "another restore or check of the bucket is under way")?;
         report.await.map_err(|_| "the node is stopping")?
     }
 }
@@ -85,10 +107,10 @@ impl Opened {
     /// A node that `is_new` does not start if the bucket refuses it. Any other has clients to serve, and only says so.
     pub fn new(config: &Remote, is_new: bool) -> Result<Option<Self>, NodeError> {
         if is_new && let Some(store) = open(config).map_err(NodeError::Bucket)? {
-            let probe = || {
+            let probe = move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-                let listed =
-                    runtime.block_on(async { tokio::time::timeout(PROBE_TIME, store.list("owners")).await });
+                let listed = runtime
+                    .block_on(async { tokio::time::timeout(PROBE_TIME, store.list("owners", None)).await });
                 runtime.shutdown_background();
                 listed.ok()?.err()
             };
@@ -107,7 +129,7 @@ impl Opened {
         commands: &mpsc::Sender<Command>,
         images: watch::Receiver<Arc<Image>>,
     ) -> std::io::Result<Bucket> {
-        let (remote, half) = (config.storage.remote.clone(), memory_bytes / 2);
+        let (remote, half) = (&config.storage.remote, memory_bytes / 2);
         let object_bytes = remote.object_bytes.min(half / 2);
         let settings = Settings {
             node: config.cluster.node_id,
@@ -115,12 +137,14 @@ impl Opened {
             object_bytes,
             uploads_max: (half / object_bytes).min(UPLOADS_MAX) as usize,
             cache_bytes: half,
+            delete_delay: remote.delete_delay,
+            scrub_bytes_per_second: remote.scrub_bytes_per_second,
             defaults: config.topic_defaults(),
         };
         let (answers, inbox) = mpsc::unbounded_channel();
         let enter = |(shard, gate): (usize, &Gate)| gate.enter(Arc::new(Mailbox(shard, answers.clone())));
         let (shards, commands) = (gates.iter().enumerate().map(enter).collect(), commands.downgrade());
-        let ((status_sender, status), (restores, restoring)) =
+        let ((status_sender, status), (tasks, queued)) =
             (watch::channel(Status::default()), mpsc::channel(1));
         let (cores, data_dir) = (spare_cores(plan), config.storage.data_dir.clone());
         let (runtime, seed) =
@@ -129,14 +153,22 @@ impl Opened {
             // Where either is not allowed, the thread only competes with the shards.
             _ = cores.map(|cores| sched_setaffinity(None, &cores));
             _ = rustix::process::nice(10);
-            let (store, count) = (RefCell::new(Rc::new(self.0)), Cell::new(u64::from_ne_bytes(seed) >> 1));
-            let node =
-                Node { store, remote, shards, asked: RefCell::default(), count, commands, images, data_dir };
+            let (store, count) = (self.0, Cell::new(u64::from_ne_bytes(seed) >> 1));
+            let node = Node {
+                store,
+                shards,
+                clients: RefCell::default(),
+                asked: RefCell::default(),
+                count,
+                commands,
+                images,
+                data_dir,
+            };
             LocalSet::new()
-                .block_on(&runtime, serve(Tier::new(node, settings), inbox, status_sender, restoring));
+                .block_on(&runtime, serve(Tier::new(node, settings), inbox, status_sender, queued));
             runtime.shutdown_background();
         })?;
-        Ok(Bucket { status, restores })
+        Ok(Bucket { status, tasks })
     }
 }
 
@@ -166,13 +198,13 @@ async fn serve(
     tier: Rc<Tier<Node>>,
     mut inbox: mpsc::UnboundedReceiver<(usize, Token, Answer)>,
     status: watch::Sender<Status>,
-    mut restoring: mpsc::Receiver<Restoring>,
+    mut tasks: mpsc::Receiver<Task>,
 ) {
     spawn_local(Rc::clone(&tier).run());
     let own = Rc::clone(&tier);
     spawn_local(async move {
-        while let Some((orders, reply)) = restoring.recv().await {
-            _ = reply.send(restore::run(&own, orders).await);
+        while let Some(task) = tasks.recv().await {
+            task(Rc::clone(&own)).await;
         }
     });
     let (jobs, mut tick) = (Rc::new(()), tokio::time::interval(STATUS_EVERY));
@@ -208,8 +240,8 @@ async fn serve(
 }
 
 struct Node {
-    store: RefCell<Rc<Store>>,
-    remote: Remote,
+    store: Store,
+    clients: RefCell<BTreeMap<NodeId, NodeClient>>,
     shards: Vec<Visitor>,
     asked: RefCell<BTreeMap<Token, oneshot::Sender<Answer>>>,
     /// Begins at a random number.
@@ -221,10 +253,6 @@ struct Node {
 }
 
 impl Node {
-    fn store(&self) -> Rc<Store> {
-        Rc::clone(&self.store.borrow())
-    }
-
     async fn command<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
         ask(&self.commands.upgrade()?, command).await
     }
@@ -261,26 +289,23 @@ impl World for Node {
     }
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), Fault> {
-        self.store().put(name, bytes).await
+        self.store.put(name, bytes).await
     }
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Fault> {
-        self.store().get(name, range).await
+        self.store.get(name, range).await
     }
 
-    async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Fault> {
-        let listed = self.store().list(folder).await;
-        // The file may have new credentials by now.
-        if let Err(Fault::Denied(_)) = listed
-            && let Ok(Some(store)) = open(&self.remote)
-        {
-            self.store.replace(Rc::new(store));
-        }
-        listed
+    async fn size(&self, name: &str) -> Result<u64, Fault> {
+        self.store.size(name).await
+    }
+
+    async fn list(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>, Fault> {
+        self.store.list(folder, after).await
     }
 
     async fn delete(&self, names: Vec<String>) -> Result<(), Fault> {
-        self.store().delete(&names).await
+        self.store.delete(&names).await
     }
 
     fn image(&self) -> Arc<Image> {
@@ -323,6 +348,20 @@ impl World for Node {
             }
         }
         all
+    }
+
+    async fn is_group_deleted(&self, group: &str) -> bool {
+        self.has_offsets(group).await == Some(false)
+    }
+
+    async fn fetch(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        from: Offset,
+        bytes_max: u32,
+    ) -> Result<Option<ReadOut>, Fault> {
+        self.fetch_from(node, partition, from, bytes_max).await.map_err(Fault::Other)
     }
 
     fn disk_free_bytes(&self) -> Option<u64> {

@@ -1,14 +1,15 @@
 //! Restores a cluster from its bucket: the histories, then the metadata as from a backup, then the offsets of groups.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use highwater_shards::ids::NodeId;
-use highwater_tier::{Restore, Tier, World as _};
+use highwater_tier::{Consent, Restore, Tier, World as _};
 use serde::{Deserialize, Serialize};
 
 use super::Node;
+use super::calls::CALL_TIME;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -16,10 +17,9 @@ use crate::kafka::messages::groups::{
 use crate::metadata::request::Request;
 use crate::metadata::services::Purpose;
 use crate::metadata::slots::{is_internal, new_offsets_topic};
+use crate::runtime::Command;
 use crate::runtime::restore::{Restored, restore};
-use crate::runtime::{Command, NodeClient};
 
-const CALL_TIME: Duration = Duration::from_secs(10);
 /// How often a commit is tried while its coordinator is not ready, and the pause in between.
 const TRIES: u32 = 150;
 const PAUSE: Duration = Duration::from_millis(200);
@@ -31,6 +31,10 @@ pub(crate) struct Orders {
     pub apply: bool,
     /// Whether to go on although the old cluster may still run.
     pub force: bool,
+    pub accept_loss: bool,
+    pub read_only: bool,
+    /// Take the metadata and the offsets as they were at this time, in milliseconds since 1970.
+    pub until_ms: Option<i64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,6 +49,12 @@ pub(crate) struct Report {
     pub acls: usize,
     pub groups: usize,
     pub missing: Vec<String>,
+    /// Whether some of that has to be accepted.
+    #[serde(default)]
+    pub has_losses: bool,
+    pub manifest: Option<String>,
+    pub manifest_age_seconds: Option<i64>,
+    pub offsets_age_seconds: Option<i64>,
     pub done: Option<Restored>,
 }
 
@@ -54,21 +64,26 @@ pub(crate) struct Tiered {
     pub partitions: usize,
     pub offsets: u64,
     pub bytes: u64,
+    /// The offsets of each partition that has a history.
+    #[serde(default)]
+    pub ranges: BTreeMap<u32, Range<u64>>,
 }
 
 pub(super) async fn run(tier: &Rc<Tier<Node>>, orders: Orders) -> Result<Report, String> {
-    let plan = tier.plan_restore().await.map_err(|fault| fault.to_string())?;
+    let plan =
+        tier.plan_restore(orders.until_ms.unwrap_or(i64::MAX)).await.map_err(|fault| fault.to_string())?;
     let image = &plan.image;
     let is_empty = |topic: &&std::sync::Arc<_>| {
         Purpose::of(topic).is_none()
             && !is_internal(&topic.name)
-            && !image.tiers.shelves.contains_key(&topic.id)
+            && plan.topics.binary_search_by(|of| of.name.as_str().cmp(&topic.name)).is_err()
     };
     let tiered = plan.topics.iter().map(|of| Tiered {
         name: of.name.clone(),
         partitions: of.partitions,
         offsets: of.offsets,
         bytes: of.bytes,
+        ranges: of.ranges().collect(),
     });
     let mut report = Report {
         cluster_id: image.cluster_id.to_string(),
@@ -80,25 +95,26 @@ pub(super) async fn run(tier: &Rc<Tier<Node>>, orders: Orders) -> Result<Report,
         acls: image.security.acls.len(),
         groups: plan.offsets.len(),
         missing: plan.missing.clone(),
+        has_losses: plan.has_losses,
+        manifest: plan.manifest.as_ref().map(|(name, _)| name.clone()),
+        manifest_age_seconds: plan.manifest.as_ref().map(|(_, ms)| ms / 1000),
+        offsets_age_seconds: plan.offsets_age_ms.map(|ms| ms / 1000),
         done: None,
     };
     if orders.apply {
-        if plan.may_live && !orders.force {
-            return Err(format!(
-                "cluster {} wrote to the bucket {} s ago and may still run: stop it, or add --force if it is gone",
-                report.cluster_id, report.silent_seconds
-            ));
-        }
-        report.done = Some(apply(tier, &plan).await?);
+        let mut consent = Consent::default();
+        (consent.force, consent.accept_loss, consent.read_only) =
+            (orders.force, orders.accept_loss, orders.read_only);
+        report.done = Some(apply(tier, &plan, consent).await?);
     }
     Ok(report)
 }
 
-async fn apply(tier: &Tier<Node>, plan: &Restore) -> Result<Restored, String> {
+async fn apply(tier: &Tier<Node>, plan: &Restore, consent: Consent) -> Result<Restored, String> {
     let (node, stopping) = (&tier.world, "the node is stopping");
-    tier.await_topics(plan).await.map_err(|fault| fault.to_string())?;
+    tier.await_topics(plan, consent).await.map_err(|fault| fault.to_string())?;
     let mut done = restore(&plan.image, &node.commands.upgrade().ok_or(stopping)?).await.ok_or(stopping)?;
-    let (mut clients, mut is_whole) = (BTreeMap::new(), true);
+    let mut is_whole = true;
     for (group, offsets) in &plan.offsets {
         let of_topic = |((name, index), offset): (&(String, u32), &u64)| OffsetCommitRequestTopic {
             name: name.clone(),
@@ -112,12 +128,8 @@ async fn apply(tier: &Tier<Node>, plan: &Restore) -> Result<Restored, String> {
         topics.dedup_by(|later, first| {
             later.name == first.name && (first.partitions.append(&mut later.partitions), true).1
         });
-        match commit(
-            node,
-            &mut clients,
-            OffsetCommitRequest { group_id: group.clone(), topics, ..Default::default() },
-        )
-        .await
+        match commit(node, OffsetCommitRequest { group_id: group.clone(), topics, ..Default::default() })
+            .await
         {
             Ok(()) => done.restored.entry("group".into()).or_default().push(group.clone()),
             Err(why) => {
@@ -132,17 +144,15 @@ async fn apply(tier: &Tier<Node>, plan: &Restore) -> Result<Restored, String> {
     is_whole &= plan.image.security.users.keys().all(|name| image.security.users.contains_key(name))
         && image.security.acls.len() >= plan.image.security.acls.len();
     match is_whole {
-        true => done.failures.extend(tier.take_over(plan).await.err().map(|fault| fault.to_string())),
+        true => {
+            done.failures.extend(tier.take_over(plan, consent).await.err().map(|fault| fault.to_string()))
+        }
         false => done.failures.push("the bucket is not taken over yet: run this again".into()),
     }
     Ok(done)
 }
 
-async fn commit(
-    node: &Node,
-    clients: &mut BTreeMap<NodeId, NodeClient>,
-    request: OffsetCommitRequest,
-) -> Result<(), String> {
+async fn commit(node: &Node, request: OffsetCommitRequest) -> Result<(), String> {
     let mut why = String::from("it has no coordinator");
     for tried in 0..TRIES {
         if tried > 0 {
@@ -159,21 +169,9 @@ async fn commit(
             node.command(|reply| Command::Request { request: create, reply }).await;
             continue;
         };
-        let way = match clients.remove(&coordinator) {
-            Some(client) => Ok(client),
-            None => Err(node
-                .command(|reply| Command::Connect { node: coordinator, reply })
-                .await
-                .ok_or("the node is stopping")?),
-        };
         let request = request.clone();
-        let call = move || {
-            let mut client = way.or_else(|route| route.into_client(coordinator, CALL_TIME))?;
-            client.call(2, &request).map(|answer| (client, answer))
-        };
-        match tokio::task::spawn_blocking(call).await.map_err(|error| error.to_string())? {
-            Ok((client, answer)) => {
-                clients.insert(coordinator, client);
+        match node.call(coordinator, move |client| client.call(2, &request)).await {
+            Ok(answer) => {
                 match answer
                     .topics
                     .iter()
@@ -188,7 +186,7 @@ async fn commit(
                     Some(code) => why = format!("its coordinator answers with error {code}"),
                 }
             }
-            Err(failure) => why = failure.to_string(),
+            Err(failure) => why = failure,
         }
     }
     Err(why)

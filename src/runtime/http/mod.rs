@@ -175,8 +175,8 @@ async fn answer(
         return damage::change(request, client, page).await;
     }
     #[cfg(feature = "remote")]
-    if path == bucket::RESTORE {
-        return bucket::restore(request, client, page).await;
+    if bucket::ROUTES.contains(&path) {
+        return bucket::change(request, client, page).await;
     }
     if path == set_aside::ROUTE {
         return set_aside::change(request, client, page).await;

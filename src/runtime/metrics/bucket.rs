@@ -3,7 +3,7 @@
 use super::{Exposition, Family, counter, gauge};
 use crate::runtime::bucket::Status;
 
-const BUCKET: [Family<Status>; 8] = [
+const BUCKET: [Family<Status>; 11] = [
     gauge(
         "bucket_has_problem",
         "1 while the bucket fails or refuses this node; the page and the log say how.",
@@ -28,6 +28,19 @@ const BUCKET: [Family<Status>; 8] = [
     counter("bucket_downloaded_bytes_total", "Bytes that this node has downloaded for readers.", |s| {
         s.downloaded_bytes
     }),
+    gauge(
+        "bucket_holes",
+        "Ranges of offsets that this node has found lost in the bucket, and could not repair.",
+        |s| s.holes,
+    ),
+    counter("bucket_repairs_total", "Lost ranges of offsets that this node has uploaded again.", |s| {
+        s.repairs
+    }),
+    counter(
+        "bucket_scrubbed_bytes_total",
+        "Bytes of records in the bucket that this node has checked.",
+        |s| s.scrubbed_bytes,
+    ),
 ];
 
 pub(in crate::runtime) fn render(status: &Status) -> String {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use highwater_metadata::image::Image;
 use highwater_metadata::snapshot;
 use highwater_metadata::tiers::{PAGE_SPANS, Span};
@@ -14,34 +13,15 @@ use highwater_shards::mail::{Answer, PartitionError};
 use highwater_shards::transaction::ledger::CommittedFilter;
 
 use super::cluster::{Batch, Cluster};
-use crate::format::{self, PAGE, TOPICS, cluster_folder, manifest_revision, object_name};
+use crate::chain::is_gap;
+use crate::format::{self, PAGE, cluster_folder, manifest_number, object_name};
 
 impl Cluster {
-    pub fn put(&mut self, name: &str, bytes: &Bytes) {
-        let before = self.objects.insert(name.into(), bytes.clone());
-        assert!(
-            !name.starts_with(TOPICS) || before.is_none_or(|before| before == bytes),
-            "{name} is used twice"
-        );
-    }
-
-    pub fn delete(&mut self, names: &[String]) {
-        let mut needed = self.needed(&self.image);
-        needed.extend(self.manifest().iter().flat_map(|manifest| self.needed(manifest)));
-        for name in names {
-            assert!(!needed.contains(name), "{name} is deleted and still needed");
-            self.objects.remove(name);
-        }
-    }
-
-    /// Returns the newest manifest of the cluster.
-    pub fn manifest(&self) -> Option<Image> {
-        let folder = cluster_folder(&self.image.cluster_id);
-        let (_, bytes) = self
-            .objects
-            .iter()
-            .rfind(|(name, _)| name.starts_with(&folder) && manifest_revision(name).is_some())?;
-        Some(snapshot::decode(bytes).unwrap())
+    /// Returns the sound manifests of the cluster, newest first.
+    pub fn manifests(&self) -> impl Iterator<Item = Image> {
+        let mut names = self.bucket.names(&format!("{}/manifest-", self.image.cluster_id));
+        names.sort_by_key(|name| manifest_number(name));
+        names.into_iter().rev().filter_map(|name| snapshot::decode(&self.bucket.objects[&name].0).ok())
     }
 
     /// Returns the objects that the histories of `image` refer to, and checks that they exist.
@@ -50,11 +30,12 @@ impl Cluster {
         for shelf in image.tiers.shelves.values() {
             let mut spans: Vec<Span> =
                 shelf.histories.values().flat_map(|history| history.spans.clone()).collect();
-            while let Some(Span { extent, level, .. }) = spans.pop() {
+            while let Some(span @ Span { extent, level, .. }) = spans.pop() {
                 let name = object_name(shelf.folder, extent.object);
-                let bytes = self.objects.get(&name).unwrap_or_else(|| panic!("{name} is needed and missing"));
+                let may_lack = self.is_guest || is_gap(&span) || self.bucket.lost.contains(&name);
+                assert!(may_lack || self.bucket.objects.contains_key(&name), "{name} is needed and missing");
                 if level > 0 {
-                    let page = &bytes[extent.at as usize..][..extent.len as usize];
+                    let page = &self.bucket.written[&name][extent.at as usize..][..extent.len as usize];
                     spans.extend(format::open::<Vec<Span>>(PAGE, &name, page).unwrap());
                 }
                 names.insert(name);
@@ -116,8 +97,17 @@ impl Cluster {
         let (tiers, needed, folder) =
             (&self.image.tiers, self.needed(&self.image), cluster_folder(&self.image.cluster_id));
         let is_own = |name: &&String| name.starts_with(&folder) || name.ends_with(&*self.image.cluster_id);
-        let left =
-            Vec::from_iter(self.objects.keys().filter(|name| !needed.contains(*name) && !is_own(name)));
+        // A patch is needed as long as its original is.
+        let is_needed = |name: &String| {
+            format::parse_name(name)
+                .is_some_and(|(folder, object, _)| needed.contains(&object_name(folder, object)))
+        };
+        let left = Vec::from_iter(
+            self.bucket
+                .objects
+                .keys()
+                .filter(|name| !is_needed(name) && !is_own(name) && !self.bucket.inherited.contains(*name)),
+        );
         assert!(left.is_empty(), "objects are left over: {left:?}");
         assert!(
             tiers.intents.is_empty() && tiers.garbage.is_empty(),
@@ -125,7 +115,8 @@ impl Cluster {
             tiers.intents,
             tiers.garbage
         );
-        assert_eq!(self.objects.keys().filter(|name| manifest_revision(name).is_some()).count(), 1);
+        assert!((3..16).contains(&self.manifests().count()));
+        assert!(self.bucket.names(&self.image.cluster_id).len() < 40, "generations pile up");
     }
 
     /// Checks the answer to a job that began when the history started at `start`. Returns whether it is no refusal.
@@ -133,6 +124,12 @@ impl Cluster {
         let Some(truth) = self.key(partition).and_then(|key| self.truth.get(&key)) else { return false };
         let tiered = self.image.tiered(partition).unwrap();
         match (job, answer) {
+            (Job::Read { .. }, Answer::Read(Ok(out)))
+                if parse_header(&out.records[0]).unwrap().records == 0 =>
+            {
+                assert!(self.has_gaps || !self.bucket.lost.is_empty(), "sound records are given up");
+            }
+            (Job::Search { .. } | Job::EpochEnd { .. }, _) if self.has_gaps => return false,
             (Job::Read { from, .. }, Answer::Read(Ok(out))) => {
                 let (expected, mut filter) =
                     (truth.iter().filter(|batch| batch.end > *from), CommittedFilter::new(&out.aborted));

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::command::{AlterIsr, Command, Entry, IsrOfTopic, NewIsr, RegisterNode};
 use highwater_metadata::image::{FeatureLevel, Image, Incarnation};
+use highwater_metadata::tiers::Change;
 use highwater_shards::batch::{Attributes, BatchBuilder, BatchProducer, put_patched};
 use highwater_shards::ids::{
     LeaderEpoch, NodeId, Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, Revision,
@@ -21,6 +22,7 @@ use highwater_shards::transaction::{self, Aborted, Producer};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 
+use super::bucket::Bucket;
 use super::executor::Executor;
 use crate::Offsets;
 
@@ -82,7 +84,7 @@ impl Log {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Node {
     pub view: Arc<Image>,
     pub is_down: bool,
@@ -102,7 +104,13 @@ pub struct Cluster {
     /// How far clients have asked to delete them.
     pub deleted: BTreeMap<(Arc<str>, PartitionIndex), Offset>,
     pub offsets: Offsets,
-    pub objects: BTreeMap<String, Bytes>,
+    pub bucket: Bucket,
+    /// Whether the bucket is another cluster's.
+    pub is_guest: bool,
+    /// Whether a restore has passed over uploads that never arrived.
+    pub has_gaps: bool,
+    pub keeps_logs: bool,
+    pub value_bytes_more: u64,
     pub requests: u64,
     pub has_faults: bool,
     pub has_transactions: bool,
@@ -122,8 +130,16 @@ impl Cluster {
 
     pub fn apply(&mut self, command: Command) -> Outcome {
         let (before, next) = (self.image.clone(), Revision(self.image.revision.0 + 1));
+        let is_restore = matches!(command, Command::Tier(Change::Inherit { .. }));
         let outcome = self.image.apply(next, &Entry { commands: vec![command] }).1.remove(0);
         self.check_change(&before);
+        if !is_restore && !before.tiers.garbage.ptr_eq(&self.image.tiers.garbage) {
+            for garbage in
+                self.image.tiers.garbage.keys().filter(|of| !before.tiers.garbage.contains_key(*of))
+            {
+                self.bucket.decided.entry(garbage.clone()).or_insert(self.wall_ms);
+            }
+        }
         outcome
     }
 
@@ -197,7 +213,13 @@ impl Cluster {
                     "a leader does not continue the history"
                 );
             }
-            let wanted = log.batches.iter().rev().nth(LOCAL_BATCHES).map_or(log.start, |batch| batch.end);
+            let wanted = log
+                .batches
+                .iter()
+                .rev()
+                .nth(LOCAL_BATCHES)
+                .filter(|_| !self.keeps_logs)
+                .map_or(log.start, |batch| batch.end);
             log.start_at(wanted.min(tiered.kept_from()).max(tiered.start).min(log.committed));
         }
         self.nodes.get_mut(&node).unwrap().view = image;
@@ -221,8 +243,10 @@ impl Cluster {
             let outcome = if kind == 1 { transaction::Outcome::Abort } else { transaction::Outcome::Commit };
             let aborted = (kind == 1).then_some(Aborted { first: end, producer: PRODUCER.id });
             for number in 0..count + u64::from(kind > 0) {
-                let (at_ms, value) =
-                    (self.wall_ms - self.below(500) as i64, vec![number as u8; self.below(200) as usize]);
+                let (at_ms, value) = (
+                    self.wall_ms - self.below(500) as i64,
+                    vec![number as u8; self.below(200 + self.value_bytes_more) as usize],
+                );
                 let (is_marker, is_within) =
                     (number == count, kind > 0 && (number % 2 == 0 || number == count));
                 let plain = BatchBuilder::new().record(at_ms, None, Some(&value)).record(at_ms, None, None);
@@ -311,16 +335,22 @@ impl Cluster {
         let (log, _) = self
             .led(node, partition)
             .filter(|(log, epoch)| current_epoch == Some(*epoch) && offset >= log.start)?;
+        Some(log.read(offset, is_committed))
+    }
+}
+
+impl Log {
+    pub fn read(&self, offset: Offset, is_committed: bool) -> ReadOut {
         let batches = Vec::from_iter(
-            log.batches.iter().filter(|batch| batch.end > offset && batch.end <= log.committed).take(3),
+            self.batches.iter().filter(|batch| batch.end > offset && batch.end <= self.committed).take(3),
         );
         let mut aborted =
             Vec::from_iter(batches.iter().filter_map(|batch| batch.aborted).filter(|_| is_committed));
         aborted.dedup();
-        Some(ReadOut {
+        ReadOut {
             records: batches.iter().map(|batch| batch.bytes.clone()).collect(),
             aborted,
             ..ReadOut::default()
-        })
+        }
     }
 }

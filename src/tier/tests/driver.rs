@@ -12,9 +12,10 @@ use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, PartitionI
 use highwater_shards::mail::tier::Job;
 use highwater_shards::mail::{EpochEnd, ReadOut};
 
+use super::bucket::DELAY_MS;
 use super::cluster::{Cluster, NODES, Sim};
 use super::outside::Outside;
-use crate::{REQUEST_TIME_MAX, Restore, Settings, Tier};
+use crate::{Consent, Fault, REQUEST_TIME_MAX, Restore, Settings, Tier};
 
 pub const SECOND: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(200);
@@ -47,6 +48,8 @@ impl Driver {
             object_bytes,
             uploads_max: 3,
             cache_bytes: 256 << 10,
+            delete_delay: Duration::from_millis(DELAY_MS as u64),
+            scrub_bytes_per_second: 64 << 20,
             defaults,
         };
         let mut driver = Self {
@@ -268,30 +271,42 @@ impl Driver {
         self.heal();
         self.found("second");
         self.run(3 * SECOND, 0);
-        let plan = Rc::new(self.block_on(async |tier| tier.plan_restore().await).unwrap());
-        assert!(!plan.may_live && plan.missing.is_empty(), "{:?}", plan.missing);
+        let plan = self.restore_with(Consent { accept_loss: true, ..Consent::default() }).unwrap();
+        for topic in plan.image.topics() {
+            for index in (0..topic.partitions.len() as u32).map(PartitionIndex) {
+                let (was, cluster) = (old.tiered(topic.partition_id(index)).unwrap(), self.sim.cluster());
+                let own = cluster.image.topic(&topic.name).unwrap().partition_id(index);
+                drop(cluster);
+                let is = self.history(own);
+                assert!(is.end() >= was.end || was.start == was.end, "a restore loses uploads");
+                // Of uploads that ran side by side, a later one may have arrived alone.
+                let mut gaps = is.spans.iter().filter(|span| crate::chain::is_gap(span));
+                assert!(gaps.all(|gap| gap.base >= was.end || gap.end <= was.start), "a restore has a gap");
+            }
+        }
+        plan
+    }
+
+    /// Restores the bucket into this cluster.
+    pub fn restore_with(&mut self, consent: Consent) -> Result<Rc<Restore>, Fault> {
+        let plan = Rc::new(self.block_on(async |tier| tier.plan_restore(i64::MAX).await)?);
         let (first, last) = (Rc::clone(&plan), Rc::clone(&plan));
-        self.block_on(async move |tier| tier.await_topics(&first).await).unwrap();
+        self.block_on(async move |tier| tier.await_topics(&first, consent).await)?;
+        let mut cluster = self.sim.cluster();
+        (cluster.bucket.inherited, cluster.has_gaps) =
+            (cluster.bucket.names("").into_iter().collect(), plan.has_losses);
+        drop(cluster);
         for topic in plan.image.topics() {
             let settings =
                 Vec::from_iter(topic.config.iter().map(|(name, value)| (name.as_str(), value.as_str())));
             let id = self.create(&topic.name, topic.partitions.len(), &settings).topic;
             for index in (0..topic.partitions.len() as u32).map(PartitionIndex) {
-                let (was, mut cluster) = (old.tiered(topic.partition_id(index)).unwrap(), self.sim.cluster());
-                let (is, key) = (
-                    cluster.image.tiered(PartitionId { topic: id, index }).unwrap(),
-                    (topic.name.clone(), index),
-                );
-                assert!(
-                    is.end >= was.end || cluster.deleted.get(&key) > Some(&is.end),
-                    "a restore loses uploads"
-                );
-                cluster.deleted.entry(key).and_modify(|deleted| *deleted = is.start).or_insert(is.start);
+                let start = self.history(PartitionId { topic: id, index }).start;
+                self.sim.cluster().deleted.insert((topic.name.clone(), index), start);
             }
         }
         self.run(SECOND, 0);
-        self.block_on(async move |tier| tier.take_over(&last).await).unwrap();
-        plan
+        self.block_on(async move |tier| tier.take_over(&last, consent).await).map(|()| plan)
     }
 }
 

@@ -2,11 +2,15 @@
 //!
 //! `SEEDS=FIRST..END cargo test -p highwater-tier` runs other seeds.
 
+mod bucket;
 mod checker;
 mod cluster;
 mod driver;
 mod executor;
+mod losses;
 mod outside;
+mod replays;
+mod rivals;
 
 use highwater_metadata::command::Command;
 use highwater_metadata::tiers::{Change, History, Part};
@@ -180,7 +184,7 @@ fn a_restore_has_the_objects_that_no_manifest_names_and_the_offsets_of_groups() 
         .offsets
         .insert("g".into(), [(("t".into(), 0), 1 << 40), (("gone".into(), 0), 1)].into());
     driver.run(30 * SECOND, 100);
-    let (end, saved) = (driver.history(partition).end(), driver.sim.cluster().manifest().unwrap());
+    let (end, saved) = (driver.history(partition).end(), driver.sim.cluster().manifests().next().unwrap());
     assert!(saved.tiered(partition).unwrap().end < driver.history(partition).start);
     let plan = driver.restore();
     assert!(Vec::from_iter(plan.offsets["g"].values()).eq(&[&end.0]));
@@ -194,7 +198,7 @@ fn a_restore_names_what_is_missing_and_a_second_cluster_writes_nothing() {
     driver.run(3 * SECOND, 0);
     let (lost, folder) =
         (driver.history(partition).spans[1], driver.sim.cluster().image.history(partition).unwrap().0);
-    driver.sim.cluster().objects.remove(&crate::format::object_name(folder, lost.extent.object));
+    driver.sim.cluster().bucket.remove(&crate::format::object_name(folder, lost.extent.object));
     driver.ask(NODES[0], partition, read(lost.base, 1));
     driver.sim.executor.run(SECOND / 10);
     assert!(
@@ -203,14 +207,14 @@ fn a_restore_names_what_is_missing_and_a_second_cluster_writes_nothing() {
             .starts_with(&format!("t/0 cannot be read at offset {}: the bucket has no", lost.base))
     );
     driver.found("second");
-    let before = driver.sim.cluster().objects.clone();
-    let plan = driver.block_on(async |tier| tier.plan_restore().await).unwrap();
+    let before = driver.sim.cluster().bucket.objects.clone();
+    let plan = driver.block_on(async |tier| tier.plan_restore(i64::MAX).await).unwrap();
     assert!(plan.may_live && plan.missing.len() == 1);
     assert!(plan.missing[0].starts_with(&format!("t/0, offsets {} to {}", lost.base, lost.end.0 - 1)));
     driver.create("other", 1, &[]);
     driver.run(10 * SECOND, 100);
     assert!(driver.problem().starts_with("the prefix belongs to cluster \"first\""));
-    assert!(driver.sim.cluster().objects == before);
+    assert!(driver.sim.cluster().bucket.objects == before);
 }
 
 #[test]
@@ -239,9 +243,11 @@ fn a_long_history_keeps_the_metadata_small_and_is_read_with_few_requests() {
 fn many_quiet_partitions_and_topics_make_few_requests() {
     for (topics, partitions) in [(1, 600), (600, 1)] {
         let mut driver = Driver::with(1, 20 * SECOND, 16 << 20);
+        driver.run(3 * SECOND, 0);
+        driver.sim.cluster().requests = 0;
         (0..topics).for_each(|number| _ = driver.create(&format!("t{number}"), partitions, &[]));
         driver.run(45 * SECOND, 2);
         let cluster = driver.sim.cluster();
-        assert!(cluster.requests < 45 * 3 && cluster.image.tiers.object_next > 3, "{}", cluster.requests);
+        assert!(cluster.requests < 45 * 3 && cluster.bucket.names(TOPICS).len() > 3, "{}", cluster.requests);
     }
 }

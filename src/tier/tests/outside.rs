@@ -11,13 +11,13 @@ use highwater_metadata::apply::Outcome;
 use highwater_metadata::command::Command;
 use highwater_metadata::image::Image;
 use highwater_metadata::tiers::Change;
-use highwater_shards::ids::{NodeId, PartitionId};
+use highwater_shards::ids::{NodeId, Offset, PartitionId};
 use highwater_shards::mail::tier::Backlog;
-use highwater_shards::mail::{Answer, Op, PartitionError};
+use highwater_shards::mail::{Answer, Op, PartitionError, ReadOut};
 use highwater_shards::time::Instant;
 
 use super::cluster::{Cluster, Sim};
-use crate::{Fault, Offsets, REQUEST_TIME_MAX, World};
+use crate::{Fault, Listed, Offsets, REQUEST_TIME_MAX, World};
 
 pub struct Outside(pub Rc<Sim>, pub NodeId);
 
@@ -81,16 +81,19 @@ impl World for Outside {
             return Err(Fault::Other("it is full".into()));
         }
         let name = name.to_owned();
-        self.request(move |cluster| cluster.put(&name, &bytes)).await
+        self.request(move |cluster| cluster.put(&name, &bytes)).await?
     }
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Fault> {
         let own = name.to_owned();
-        let whole = self.request(move |cluster| cluster.objects.get(&own).cloned()).await?;
-        let whole = whole.ok_or_else(|| Fault::Missing(name.into()))?;
+        let whole = self.request(move |cluster| cluster.bucket.objects.get(&own).cloned()).await?;
+        let whole = whole.ok_or_else(|| Fault::Missing(name.into()))?.0;
         let Some(range) = range else { return Ok(whole) };
+        let part = whole
+            .get(range.start as usize..whole.len().min(range.end as usize))
+            .filter(|part| !part.is_empty());
         let (mut bytes, mut cluster) =
-            (whole[range.start as usize..range.end as usize].to_vec(), self.0.cluster());
+            (part.ok_or_else(|| Fault::Damaged(name.into()))?.to_vec(), self.0.cluster());
         if cluster.goes_wrong(3) {
             let at = cluster.below(bytes.len() as u64);
             bytes[at as usize] ^= 1;
@@ -98,12 +101,22 @@ impl World for Outside {
         Ok(bytes.into())
     }
 
-    async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Fault> {
+    async fn size(&self, name: &str) -> Result<u64, Fault> {
+        Ok(self.get(name, None).await?.len() as u64)
+    }
+
+    async fn list(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>, Fault> {
         let folder = format!("{folder}/");
+        let first = after.map_or(folder.clone(), |after| format!("{after}\0"));
         self.request(move |cluster| {
-            let within =
-                cluster.objects.range(folder.clone()..).take_while(|(name, _)| name.starts_with(&folder));
-            within.map(|(name, bytes)| (name.clone(), bytes.len() as u64)).collect()
+            let within = cluster
+                .bucket
+                .objects
+                .range(first.clone()..)
+                .take_while(|(name, _)| name.starts_with(&folder));
+            within
+                .map(|(name, (bytes, at_ms))| Listed::new(name.clone(), bytes.len() as u64, *at_ms))
+                .collect()
         })
         .await
     }
@@ -112,7 +125,8 @@ impl World for Outside {
         if names.is_empty() {
             return Ok(());
         }
-        self.request(move |cluster| cluster.delete(&names)).await
+        let asker = self.image().cluster_id.clone();
+        self.request(move |cluster| cluster.delete(&asker, &names)).await
     }
 
     fn image(&self) -> Arc<Image> {
@@ -149,11 +163,31 @@ impl World for Outside {
 
     async fn offsets(&self) -> Offsets {
         let cluster = self.0.cluster();
-        if cluster.nodes[&self.1].view.controller == Some(self.1) {
+        if cluster.nodes[&self.1].view.controller == Some(self.1) && !cluster.nodes[&self.1].is_cut_off {
             cluster.offsets.clone()
         } else {
             Offsets::new()
         }
+    }
+
+    async fn is_group_deleted(&self, group: &str) -> bool {
+        let cluster = self.0.cluster();
+        !cluster.nodes[&self.1].is_cut_off && !cluster.offsets.contains_key(group)
+    }
+
+    async fn fetch(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        from: Offset,
+        _: u32,
+    ) -> Result<Option<ReadOut>, Fault> {
+        let read = move |cluster: &mut Cluster| {
+            let is_in_sync = cluster.image.partition(partition)?.isr.contains(&node);
+            let log = cluster.nodes[&node].logs.get(&partition).filter(|_| is_in_sync)?;
+            (log.start..log.committed).contains(&from).then(|| log.read(from, true))
+        };
+        self.attempt(|cluster| cluster.nodes[&node].is_down || cluster.nodes[&node].is_cut_off, read).await
     }
 
     fn disk_free_bytes(&self) -> Option<u64> {

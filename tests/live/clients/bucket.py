@@ -44,7 +44,7 @@ class Story:
         self.options, self.home, self.random = options, home, random.Random(options.seed)
         self.count, self.sent, self.errors = options.megabytes * 1_000_000 // VALUE_BYTES, 0, []
         self.s3, self.fleets = S3(options.minio, home), []
-        self.settings = self.s3.settings | {"storage.remote.interval_ms": 1000}
+        self.settings = self.s3.settings | {"storage.remote.interval_ms": 1000, "storage.remote.delete_delay_ms": 0}
         self.settings |= {"security.acl.enabled": "true", "security.acl.allow_if_no_acl": "true", "admin.access": "open"}
         if options.megabytes < 1000:
             self.settings |= ADOPTING | {"storage.remote.object_bytes": "1MiB"}

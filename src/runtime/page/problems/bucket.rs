@@ -38,7 +38,8 @@ pub fn of_bucket(nodes: &BTreeMap<NodeId, Status>) -> Option<Problem> {
             about(seconds)
         );
     }
-    let severity = if worst.full_in_seconds.is_some_and(|seconds| seconds < CRITICAL_SECONDS) {
+    let has_holes = nodes.values().any(|status| status.holes > 0);
+    let severity = if has_holes || worst.full_in_seconds.is_some_and(|seconds| seconds < CRITICAL_SECONDS) {
         Critical
     } else {
         Warning

@@ -1,0 +1,137 @@
+//! Finds the holes of one span, and fills them with patches: from a replica's disk, or with fillers that give them up.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use highwater_metadata::tiers::Span;
+use highwater_shards::batch::{FILLER_OFFSETS_MAX, filler};
+use highwater_shards::ids::{NodeId, Offset, PartitionId};
+
+use crate::cache::{RUN_BYTES_MAX, run_of};
+use crate::chain::is_gap;
+use crate::format::{self, INDEX, Index, Writer, batches, patch_folder};
+use crate::objects::unless_lost;
+use crate::spans::{Place, Source};
+use crate::{Fault, Tier, World};
+
+pub(crate) type Ranges = Vec<Range<Offset>>;
+
+fn without(ranges: Ranges, sound: &Range<Offset>) -> Ranges {
+    let rests = |of: Range<Offset>| [of.start..of.end.min(sound.start), of.start.max(sound.end)..of.end];
+    ranges.into_iter().flat_map(rests).filter(|rest| !rest.is_empty()).collect()
+}
+
+/// Says in words what has happened to a span's object.
+pub(crate) fn cause(place: Place, loss: &Fault) -> String {
+    if is_gap(&place.span) { "no object holds them".into() } else { loss.to_string() }
+}
+
+impl<W: World> Tier<W> {
+    /// Downloads a span past the cache. Returns the offsets from `start` on that neither its object nor a patch holds,
+    /// and the cause.
+    pub(crate) async fn holes(&self, place: Place, start: Offset) -> Result<(Ranges, String), Fault> {
+        let (mut holes, original) =
+            (Vec::from_iter(Some(place.span.base.max(start)..place.span.end)), place.original());
+        let loss = match self.strike_sound(&original, &mut holes).await {
+            Err(fault) if fault.is_loss() => fault,
+            result => result.map(|()| Fault::Damaged(original.name.to_string()))?,
+        };
+        Ok((self.unpatched(place, holes).await?, cause(place, &loss)))
+    }
+
+    pub(crate) async fn unpatched(&self, place: Place, mut ranges: Ranges) -> Result<Ranges, Fault> {
+        if !ranges.is_empty() {
+            for patch in self.patches(place).await? {
+                unless_lost(self.strike_sound(&patch, &mut ranges).await)?;
+            }
+        }
+        Ok(ranges)
+    }
+
+    /// Removes from `holes` what can be read from a source.
+    async fn strike_sound(&self, Source { name, span }: &Source, holes: &mut Ranges) -> Result<(), Fault> {
+        let mut strike = |sound| *holes = without(std::mem::take(holes), &sound);
+        let head = self.download(name, &[span.extent]).await?;
+        let Some(head) = head.get(&span.extent.at) else { return Ok(()) };
+        if span.level > 0 {
+            strike(span.base..span.end);
+            return Ok(());
+        }
+        let index: Index = format::open(INDEX, name, head)?;
+        let (extents, mut done) = (index.extents(span), 0);
+        while done < extents.len() {
+            let run = run_of(&extents[done..], RUN_BYTES_MAX.min(self.settings.cache_bytes / 8));
+            let sound = self.download(name, run).await?;
+            for at in (done..done + run.len()).filter(|at| sound.contains_key(&extents[*at].at)) {
+                strike(index.offsets(span, at));
+            }
+            done += run.len();
+        }
+        Ok(())
+    }
+
+    /// Uploads a rebuilt page. One with gaps is not stored, because their objects may be put back.
+    pub(crate) async fn patch_page(self: &Rc<Self>, place: Place) -> Result<bool, Fault> {
+        let (spans, mut writer) = (self.page(place).await?, self.writer(0));
+        if spans.iter().any(is_gap) {
+            return Ok(false);
+        }
+        writer.fold((place.index, place.span.epochs.1), &spans);
+        writer.parts[0].span.level = place.span.level;
+        self.put_patch(place, writer).await.map(|()| true)
+    }
+
+    /// Uploads the end of `hole` as far as a replica has it, and returns the offset at which that begins.
+    pub(crate) async fn patch_from(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        place: Place,
+        hole: Range<Offset>,
+    ) -> Result<Offset, Fault> {
+        let has =
+            async |at| Ok::<_, Fault>(self.world.fetch(node, partition, Offset(at), 1).await?.is_some());
+        // A log has all offsets from some start on, which lies in `low..=high`.
+        let (mut low, mut high) = (hole.start.0, hole.end.0 - 1);
+        if !has(high).await? {
+            return Ok(hole.end);
+        }
+        while low < high {
+            let middle = if low == hole.start.0 { low } else { low.midpoint(high) };
+            (low, high) = if has(middle).await? { (low, middle) } else { (middle + 1, high) };
+        }
+        let (mut next, mut writer) = (Offset(low), self.writer(0));
+        while next < hole.end {
+            let Some(out) = self.world.fetch(node, partition, next, 1 << 20).await? else {
+                return Ok(hole.end);
+            };
+            let mut within = Vec::new();
+            for bytes in &out.records {
+                let wanted =
+                    batches(bytes).filter(|(_, offsets, _)| next < offsets.end && offsets.end <= hole.end);
+                within.extend(wanted.map(|(_, _, batch)| bytes.slice_ref(batch)));
+            }
+            let Some(end) = writer.add(&within, &out.aborted) else { return Ok(hole.end) };
+            next = end;
+        }
+        writer.close((place.index, place.span.epochs.1), Offset(low), place.span.aged_ms);
+        self.put_patch(place, writer).await.map(|()| Offset(low))
+    }
+
+    /// Has readers pass over a hole.
+    pub(crate) async fn give_up(&self, place: Place, hole: Range<Offset>) -> Result<(), Fault> {
+        let (Span { epochs: (epoch, _), aged_ms, .. }, mut writer) = (place.span, self.writer(0));
+        for base in (hole.start.0..hole.end.0).step_by(FILLER_OFFSETS_MAX as usize) {
+            writer.add(&[filler(Offset(base), (hole.end.0 - base).min(FILLER_OFFSETS_MAX), epoch)], &[]);
+        }
+        writer.close((place.index, epoch), hole.start, aged_ms);
+        self.put_patch(place, writer).await
+    }
+
+    async fn put_patch(&self, place: Place, writer: Writer) -> Result<(), Fault> {
+        let folder = patch_folder(place.folder, place.span.extent.object, place.index);
+        self.create(&format!("{folder}/patch-{:016x}", self.world.random()), writer.finish(None).0).await?;
+        self.forget_patches(place);
+        Ok(())
+    }
+}

@@ -1,0 +1,279 @@
+//! Finds out what a bucket holds of a cluster that is gone, and gives that to this cluster.
+//!
+//! A restore deletes and overwrites nothing. The bucket is taken over last, so a restore that is interrupted can be
+//! repeated, and one that leaves that step out is read-only.
+
+mod topics;
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use highwater_metadata::image::Image;
+use highwater_metadata::tiers::{Change, Folder, Garbage, ITEMS_MAX, Shelf};
+use highwater_shards::ids::{Offset, PartitionIndex, ProducerId};
+
+use crate::claim::{Claim, is_superseded, refusal};
+use crate::format::{self, SIGN};
+use crate::numbers::NUMBERS_SKIPPED;
+use crate::objects::unless_lost;
+use crate::spans::Place;
+use crate::{Fault, Offsets, Tier, World};
+
+/// A cluster that has been silent for three of its intervals, and for this long, is taken to be gone.
+const SILENT_MS_MIN: i64 = 30_000;
+/// The interval that a cluster without heartbeats is taken to have at least.
+const USUAL_INTERVAL_MS: i64 = 60_000;
+
+/// What a restore will do.
+#[derive(Default)]
+pub struct Restore {
+    /// The old cluster's metadata.
+    pub image: Image,
+    /// The name of the manifest that this is from, and how old that is.
+    pub manifest: Option<(String, i64)>,
+    /// How long ago that cluster gave its last sign of life.
+    pub silent_ms: i64,
+    /// Whether that is too recent to take the cluster for gone.
+    pub may_live: bool,
+    pub topics: Vec<TopicRestore>,
+    /// Cut to the ends of the histories.
+    pub offsets: Offsets,
+    pub offsets_age_ms: Option<i64>,
+    /// What the bucket should hold and does not, in words.
+    pub missing: Vec<String>,
+    /// Whether any of that is a loss that the operator has to accept.
+    pub has_losses: bool,
+    gaps: Vec<(Place, Range<Offset>)>,
+    claims: Vec<Claim>,
+    generation: u64,
+    object_next: u64,
+    /// The time of the last write to the bucket.
+    written_ms: i64,
+}
+
+/// What the operator has allowed a restore.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Consent {
+    /// To take the bucket from a cluster that may still run.
+    pub force: bool,
+    pub accept_loss: bool,
+    /// Only to read the bucket.
+    pub read_only: bool,
+}
+
+pub struct TopicRestore {
+    pub name: String,
+    pub partitions: usize,
+    pub offsets: u64,
+    pub bytes: u64,
+    shelf: Shelf,
+}
+
+impl TopicRestore {
+    /// Returns the offsets of each partition that has a history.
+    pub fn ranges(&self) -> impl Iterator<Item = (u32, Range<u64>)> {
+        self.shelf.histories.iter().map(|(index, history)| (index.0, history.start.0..history.end().0))
+    }
+}
+
+impl Restore {
+    fn lose(&mut self, what: String) {
+        self.missing.push(what);
+        self.has_losses = true;
+    }
+
+    fn check(&self, consent: Consent) -> Result<(), Fault> {
+        if self.may_live && !consent.force && !consent.read_only {
+            return Err(Fault::Other(format!(
+                "cluster {} wrote to the bucket {} s ago and may still run: stop it, practise with --read-only, or add \
+                 --force if it is gone",
+                self.image.cluster_id,
+                self.silent_ms / 1000
+            )));
+        }
+        if self.has_losses && !consent.accept_loss {
+            return Err(Fault::Other(
+                "the bucket has gaps: put the objects back, or else add --accept-loss".into(),
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl<W: World> Tier<W> {
+    /// Reads the bucket, and changes nothing. It takes the newest manifest that is sound and not after `until_ms`.
+    pub async fn plan_restore(self: &Rc<Self>, until_ms: i64) -> Result<Restore, Fault> {
+        let (claims, own) = (self.claims().await?, self.world.image());
+        let mut newest = claims.iter().take_while(|claim| claim.rank() == claims[0].rank());
+        match newest.find(|claim| *claim.cluster != *own.cluster_id) {
+            Some(other) if is_superseded(&own, &claims) => {
+                return Err(refusal(&own, &claims, &other.cluster));
+            }
+            None if !claims.is_empty() || is_superseded(&own, &claims) => {
+                let words = "the prefix belongs to this cluster: it is restored already, or `storage.remote.url` is \
+                             another than the old cluster's. A restore needs a new cluster";
+                return Err(Fault::Other(words.into()));
+            }
+            _ => {}
+        }
+        let mut plan = Restore { claims, ..Restore::default() };
+        self.plan_metadata(&mut plan, until_ms).await?;
+        self.plan_topics(&mut plan).await?;
+        if plan.manifest.is_none() && plan.topics.is_empty() {
+            let words =
+                "the bucket has no manifest and no records under this prefix: check `storage.remote.url`";
+            return Err(Fault::Other(words.into()));
+        }
+        plan.topics.iter().try_for_each(|topic| check_twin(topic, &own))?;
+        self.judge_life(&mut plan).await?;
+        let ends = |(topic, index): &(String, u32)| {
+            let shelf = &plan.topics.iter().find(|known| known.name == *topic)?.shelf;
+            Some(shelf.histories.get(&PartitionIndex(*index)).map_or(0, |history| history.end().0))
+        };
+        for offsets in plan.offsets.values_mut() {
+            offsets.retain(|at, offset| ends(at).map(|end| *offset = end.min(*offset)).is_some());
+        }
+        plan.offsets.retain(|_, offsets| !offsets.is_empty());
+        Ok(plan)
+    }
+
+    /// A cluster that was lost just after its own restore has saved nothing yet, and its predecessor stands in.
+    async fn plan_metadata(&self, plan: &mut Restore, until_ms: i64) -> Result<(), Fault> {
+        let clusters = self.lineage(&plan.claims).await?;
+        let age_ms = |at_ms| self.world.wall_ms().saturating_sub(at_ms).max(0);
+        plan.generation =
+            plan.claims.first().map_or(clusters.len() as u64, |claim| claim.generation).saturating_add(1);
+        for cluster in &clusters {
+            let mut all = self.manifests(cluster).await?;
+            plan.written_ms = all.iter().map(|of| of.modified_ms).fold(plan.written_ms, i64::max);
+            all.retain(|of| of.modified_ms <= until_ms);
+            if plan.manifest.is_none()
+                && let Some((image, listed)) = self.newest_manifest(&all, &mut plan.missing).await?
+            {
+                (plan.object_next, plan.manifest) =
+                    (image.tiers.object_next, Some((listed.name, age_ms(listed.modified_ms))));
+                plan.image = image;
+            }
+            if plan.offsets_age_ms.is_none()
+                && let Some((offsets, at_ms)) =
+                    self.read_offsets(cluster, until_ms, &mut plan.missing).await?
+            {
+                (plan.offsets, plan.offsets_age_ms) = (offsets, Some(age_ms(at_ms)));
+            }
+        }
+        if plan.manifest.is_none() {
+            if until_ms < i64::MAX {
+                return Err(Fault::Other(
+                    "the bucket has no manifest that is so old: choose a later time".into(),
+                ));
+            }
+            let owner = plan.claims.first().map(|claim| &claim.cluster).or(clusters.first());
+            plan.image.cluster_id = owner.map_or("unknown", String::as_str).into();
+            plan.lose("all manifests, and with them the users, the ACLs and all settings".into());
+        }
+        Ok(())
+    }
+
+    async fn judge_life(&self, plan: &mut Restore) -> Result<(), Fault> {
+        let mut interval_ms = USUAL_INTERVAL_MS.max(self.settings.interval.as_millis() as i64);
+        if let Some(newest) = self.claims().await?.first() {
+            // An older release has no heartbeats, and writes the time into its claim.
+            let name = Claim { heartbeat: None, ..newest.clone() }.name();
+            let signed =
+                self.world.get(&name, None).await.and_then(|bytes| format::open(SIGN, &name, &bytes));
+            plan.written_ms = plan.written_ms.max(unless_lost(signed)?.unwrap_or(0));
+            if let Some(beat) = newest.heartbeat {
+                (plan.written_ms, interval_ms) = (plan.written_ms.max(beat.wall_ms), beat.interval_ms);
+            }
+        }
+        plan.silent_ms = self.world.wall_ms().saturating_sub(plan.written_ms).max(0);
+        plan.may_live = plan.silent_ms < interval_ms.saturating_mul(3).max(SILENT_MS_MIN);
+        Ok(())
+    }
+
+    /// The first step: has the metadata wait for the topics. The caller then creates them.
+    pub async fn await_topics(&self, plan: &Restore, consent: Consent) -> Result<(), Fault> {
+        plan.check(consent)?;
+        let producer_id_next = ProducerId(plan.image.producer_id_next.0 + NUMBERS_SKIPPED);
+        self.skip_numbers(plan.object_next + NUMBERS_SKIPPED, producer_id_next).await?;
+        // Whoever deleted a topic of an earlier attempt meant this cluster's view of it, and not the objects.
+        for garbage in Vec::from_iter(self.world.image().tiers.garbage.keys().cloned()).chunks(ITEMS_MAX) {
+            self.world.propose(Change::Purged(garbage.to_vec())).await?;
+        }
+        for TopicRestore { name, shelf, .. } in
+            plan.topics.iter().filter(|topic| self.world.image().topic(&topic.name).is_none())
+        {
+            // An earlier attempt may have chosen other objects. Another folder empties its shelf.
+            if self.world.image().tiers.awaited.contains_key(name) {
+                let (name, folder, (spans, worn)) = (name.clone(), Folder::default(), Default::default());
+                self.world.propose(Change::Await { name, folder, epoch: shelf.epoch, spans, worn }).await?;
+            }
+            let mut spans = Vec::new();
+            for (&index, history) in &shelf.histories {
+                spans.extend(history.spans.is_empty().then_some((index, history.start, None)));
+                spans.extend(history.spans.iter().map(|span| (index, history.start, Some(*span))));
+            }
+            let worn = Vec::from_iter(shelf.worn.clone());
+            let of_spans = spans.chunks(ITEMS_MAX).map(|spans| (spans.to_vec(), Vec::new()));
+            let of_worn = worn.chunks(ITEMS_MAX).map(|worn| (Vec::new(), worn.to_vec()));
+            for (spans, worn) in of_spans.chain(of_worn).chain([Default::default()]) {
+                let (name, folder, epoch) = (name.clone(), shelf.folder, shelf.epoch);
+                self.world.propose(Change::Await { name, folder, epoch, spans, worn }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The last step: makes the bucket this cluster's. The old one stops writing to it, should it still run.
+    pub async fn take_over(&self, plan: &Restore, consent: Consent) -> Result<(), Fault> {
+        if consent.read_only {
+            return Ok(());
+        }
+        let image = self.world.image();
+        let is_there = |topic: &&TopicRestore| {
+            image.topic(&topic.name).is_some_and(|own| own.partitions.len() >= topic.partitions)
+        };
+        if let Some(TopicRestore { name, .. }) = plan.topics.iter().find(|topic| !is_there(topic)) {
+            return Err(Fault::Other(format!(
+                "topic '{name}' is not restored, so the bucket is not taken over: run this again"
+            )));
+        }
+        // This needs no clock, and so finds a cluster whose clock is behind.
+        if !consent.force && self.claims().await?.first() != plan.claims.first() {
+            return Err(Fault::Other("another cluster has written to the bucket during the restore, so it is not taken over: stop that one".into()));
+        }
+        // What the old cluster's retention had decided is carried out after a new delay.
+        let decided = plan.image.tiers.garbage.keys().filter(|of| !matches!(of, Garbage::Cluster(_)));
+        for garbage in Vec::from_iter(decided.cloned()).chunks(ITEMS_MAX).map(<[_]>::to_vec) {
+            self.world
+                .propose(Change::Inherit { object_next: 0, producer_id_next: ProducerId(0), garbage })
+                .await?;
+        }
+        for (place, gap) in &plan.gaps {
+            self.give_up(*place, gap.clone()).await?;
+        }
+        let claim =
+            Claim { generation: plan.generation, heartbeat: None, cluster: image.cluster_id.to_string() };
+        self.sign(&claim).await?;
+        self.beat(&self.own_claim().await?).await
+    }
+}
+
+/// Checks that a topic of the same name in this cluster is from an earlier attempt, and lacks nothing.
+fn check_twin(TopicRestore { name, shelf, .. }: &TopicRestore, own: &Image) -> Result<(), Fault> {
+    let Some(twin) = own.topic_like(name) else { return Ok(()) };
+    let Some(restored) = own.tiers.shelves.get(&twin.id).filter(|of| of.folder == shelf.folder) else {
+        return Err(Fault::Other(format!(
+            "this cluster has a topic '{name}' of its own: restore into a new cluster"
+        )));
+    };
+    let ends =
+        |shelf: &Shelf| Vec::from_iter(shelf.histories.iter().map(|(at, of)| (*at, of.start, of.end())));
+    if ends(restored) != ends(shelf) {
+        return Err(Fault::Other(format!(
+            "topic '{name}' has changed here or in the bucket since this cluster restored it: restore into a new cluster"
+        )));
+    }
+    Ok(())
+}

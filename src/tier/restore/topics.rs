@@ -1,0 +1,205 @@
+//! Finds the histories of a restore: those of the manifest, completed with the objects that were uploaded after it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use highwater_metadata::image::{Image, PartitionState, Topic};
+use highwater_metadata::tiers::{Folder, Garbage, Shelf, Span};
+use highwater_metadata::topic_config::{REMOTE, is_tiered};
+use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
+
+use super::{Restore, TopicRestore};
+use crate::chain::{GAPS_FROM, chain, gap, is_gap};
+use crate::format::{Label, TOPICS, folder_name, object_name};
+use crate::objects::{FOOTERS_MAX, Inventory, inventories, is_listed};
+use crate::spans::Walk;
+use crate::{Fault, Hole, Tier, World};
+
+const EPOCHS_SKIPPED: u32 = 1000;
+/// No topic has more partitions, whatever an object says.
+const PARTITIONS_MAX: u32 = 1 << 20;
+
+/// What the objects after the manifest say of a topic.
+#[derive(Default)]
+struct Later {
+    spans: BTreeMap<PartitionIndex, Vec<Span>>,
+    /// How far the histories are known to be deleted.
+    starts: BTreeMap<PartitionIndex, Offset>,
+    label: Option<Label>,
+}
+
+impl<W: World> Tier<W> {
+    pub(super) async fn plan_topics(self: &Rc<Self>, plan: &mut Restore) -> Result<(), Fault> {
+        let (mut folders, tiers) =
+            (inventories(self.world.list(TOPICS, None).await?), plan.image.tiers.clone());
+        let ids = BTreeMap::from_iter(tiers.shelves.iter().map(|(id, shelf)| (shelf.folder, *id)));
+        ids.keys().for_each(|folder| _ = folders.entry(*folder).or_default());
+        // Of two topics with one name, the later gets it.
+        let mut folders = Vec::from_iter(folders);
+        folders.sort_by_key(|(_, inventory)| std::cmp::Reverse(last_object(inventory)));
+        for (folder, inventory) in folders {
+            plan.object_next = plan.object_next.max(last_object(&inventory) + 1);
+            let written = inventory.values().filter_map(|entry| Some(entry.original.as_ref()?.modified_ms));
+            plan.written_ms = written.fold(plan.written_ms, i64::max);
+            let id = ids.get(&folder);
+            if id.is_none() && tiers.garbage.contains_key(&Garbage::Folder(folder)) {
+                continue;
+            }
+            let later = self.read_later(plan, folder, &inventory, id.is_some()).await?;
+            let mut topic = match id.and_then(|id| plan.image.topic_by_id(*id)) {
+                Some(topic) => Topic::clone(topic),
+                None if later.spans.is_empty() => continue,
+                None => {
+                    let topic = unknown_topic(
+                        &plan.image,
+                        folder,
+                        later.label.as_ref(),
+                        self.world.image().nodes.len(),
+                    );
+                    plan.missing.push(format!(
+                        "the settings of the topic in {}, which no manifest has: it comes back as '{}' and keeps all records",
+                        folder_name(folder),
+                        topic.name
+                    ));
+                    topic
+                }
+            };
+            let counts =
+                later.spans.keys().map(|index| index.0 + 1).chain(later.label.iter().map(|of| of.partitions));
+            let first = topic.partitions.front().cloned().unwrap_or_default();
+            for _ in topic.partitions.len() as u32..counts.max().unwrap_or(0).min(PARTITIONS_MAX) {
+                topic.partitions.push_back(first.clone());
+            }
+            let mut shelf = id.map_or(Shelf { folder, ..Shelf::default() }, |id| tiers.shelves[id].clone());
+            roll_forward(&mut shelf, later);
+            let epochs = shelf.histories.values().filter_map(|history| Some(history.spans.last()?.epochs.1));
+            let newest = epochs.chain(topic.partitions.iter().map(|state| state.leader_epoch)).max();
+            shelf.epoch = LeaderEpoch(newest.unwrap_or_default().0.saturating_add(EPOCHS_SKIPPED));
+            self.find_gaps(plan, &topic.name, &shelf, &inventory).await?;
+            plan.topics.push(TopicRestore {
+                name: topic.name.to_string(),
+                partitions: topic.partitions.len(),
+                offsets: shelf.histories.values().map(|history| history.end().0 - history.start.0).sum(),
+                bytes: shelf.histories.values().map(|history| history.bytes()).sum(),
+                shelf,
+            });
+            plan.image.put_topic(topic);
+        }
+        plan.topics.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(())
+    }
+
+    async fn read_later(
+        &self,
+        plan: &mut Restore,
+        folder: Folder,
+        inventory: &Inventory,
+        is_known: bool,
+    ) -> Result<Later, Fault> {
+        let (tiers, mut later) = (plan.image.tiers.clone(), Later::default());
+        let is_later = |at: &u64| *at >= tiers.object_next || tiers.intents.contains_key(at);
+        let is_garbage = |at: &u64| tiers.garbage.contains_key(&Garbage::Object(folder, *at));
+        let objects =
+            inventory.range(..GAPS_FROM).filter(|(at, _)| (!is_known || is_later(at)) && !is_garbage(at));
+        for some in Vec::from_iter(objects).chunks(FOOTERS_MAX) {
+            for ((object, _), footer) in some.iter().zip(self.footers(some).await?) {
+                if footer.parts.is_empty() {
+                    plan.lose(format!(
+                        "records at unknown offsets: {}",
+                        Fault::Damaged(object_name(folder, **object))
+                    ));
+                }
+                for part in
+                    footer.parts.iter().filter(|part| part.span.level == 0 && part.index.0 < PARTITIONS_MAX)
+                {
+                    later.spans.entry(part.index).or_default().push(part.span);
+                }
+                let Some(label) = footer.label else { continue };
+                later.starts.extend(label.starts.iter().copied());
+                plan.image.producer_id_next = plan.image.producer_id_next.max(label.producer_id_next);
+                later.label = Some(label);
+            }
+        }
+        Ok(later)
+    }
+
+    /// Names the offsets whose objects are missing or cut short.
+    async fn find_gaps(
+        self: &Rc<Self>,
+        plan: &mut Restore,
+        topic: &str,
+        shelf: &Shelf,
+        inventory: &Inventory,
+    ) -> Result<(), Fault> {
+        for (&index, history) in &shelf.histories {
+            let mut walk = Walk::new(shelf.folder, index, history);
+            while let Some(place) = walk.next(self, |span| span.end > history.start).await? {
+                if place.span.level == 0 && !is_listed(inventory, &place.span) {
+                    let (holes, cause) = self.holes(place, history.start).await?;
+                    for hole in holes {
+                        plan.lose(Hole::new(topic, place, &hole, &cause).to_string());
+                        plan.gaps.push((place, hole));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn last_object(inventory: &Inventory) -> u64 {
+    inventory.range(..GAPS_FROM).next_back().map_or(0, |(object, _)| *object)
+}
+
+/// Describes a topic that only its objects know of, with one partition.
+fn unknown_topic(image: &Image, folder: Folder, label: Option<&Label>, nodes: usize) -> Topic {
+    let name = label.map(|label| label.topic.clone()).filter(|name| {
+        // The topic may have been tiered after the manifest.
+        image.topic_like(name).is_none_or(|twin| twin.id == folder.0 && !is_tiered(&twin.config))
+    });
+    let name = name.unwrap_or_else(|| format!("restored-{:032x}-{}", folder.0.0, folder.1));
+    let free =
+        (0..).map(TopicId).find(|id| image.topic_by_id(*id).is_none()).expect("there are endless many");
+    let replicas =
+        (1..).map(NodeId).take(label.map_or(3, |label| label.replicas.into()).clamp(1, nodes.max(1)));
+    let config =
+        [(REMOTE, "true"), ("cleanup.policy", "delete"), ("retention.ms", "-1"), ("retention.bytes", "-1")];
+    Topic {
+        id: image.topic(&name).map_or(free, |twin| twin.id),
+        name: name.into(),
+        partitions: FromIterator::from_iter([PartitionState {
+            replicas: replicas.collect(),
+            ..Default::default()
+        }]),
+        config: Arc::new(config.into_iter().map(|(name, value)| (name.into(), value.into())).collect()),
+    }
+}
+
+/// Extends each history to its last span, across all gaps.
+fn roll_forward(shelf: &mut Shelf, Later { spans, starts, .. }: Later) {
+    let (mut added, mut sharers) = (BTreeSet::new(), BTreeMap::<u64, u32>::new());
+    for (index, candidates) in spans {
+        let history = Arc::make_mut(shelf.histories.entry(index).or_default());
+        // Without a label, nothing tells a lost first object from one that retention has deleted.
+        let first = candidates.iter().map(|span| span.base).min().filter(|_| history.start == history.end());
+        let deleted = starts.get(&index).copied().or(first).unwrap_or_default();
+        let epoch = history.spans.last().map(|last| last.epochs.1).unwrap_or_default();
+        for mut span in chain(index, history.end(), epoch, candidates) {
+            if is_gap(&span) && span.base < deleted {
+                history.start = span.end.min(deleted);
+                span = gap(index, history.start..span.end, span.epochs.0, &span);
+            }
+            if span.base < span.end {
+                *sharers.entry(span.extent.object).or_default() += 1;
+                history.spans.push(span);
+            }
+        }
+        added.insert(index);
+    }
+    for index in added {
+        for span in &mut Arc::make_mut(&mut shelf.histories[&index]).spans {
+            span.sharers = sharers.get(&span.extent.object).copied().unwrap_or(span.sharers);
+        }
+    }
+}
