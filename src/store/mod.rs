@@ -22,6 +22,7 @@
 //! | entries and snapshots of services, as records of their topics | 1 | 6df5d52 |
 //! | ledgers of queues, as records of their topics | 1 | ace6202 |
 //! | objects in the bucket (`src/tier/format.rs`) | 1 | 08dcbed |
+//! | labels in these objects, patches, heartbeats, and generations of manifests and offsets | 1 | bc547d3 |
 //! | metadata log entries | 2 | 4281d30 |
 //! | log entries with `LoseDisk` or `ChangeGroups`, once all nodes support them | 2 | e062b81, a8888ef |
 //! | log entries for the key-value store, from feature level 4 on | 2 | 9c36dd8 |
