@@ -84,8 +84,8 @@ pub(crate) fn refusal(image: &Image, claims: &[Claim], owner: &str) -> Fault {
 impl<W: World> Tier<W> {
     /// Returns all claims and heartbeats, newest first.
     pub(crate) async fn claims(&self) -> Result<Vec<Claim>, Fault> {
-        let listed = self.world.list(OWNERS, None).await?;
-        let mut claims = Vec::from_iter(listed.iter().filter_map(|of| Claim::parse(&of.name)));
+        let listed = self.world.list(OWNERS).await?;
+        let mut claims = Vec::from_iter(listed.iter().filter_map(|(name, _)| Claim::parse(name)));
         claims.sort_unstable_by(|a, b| b.cmp(a));
         Ok(claims)
     }
@@ -173,7 +173,7 @@ impl<W: World> Tier<W> {
             [newest, ..] => return Err(refusal(image, &[], newest)),
             [] => {}
         }
-        let folders = inventories(self.world.list(TOPICS, None).await?);
+        let folders = inventories(self.world.list_dated(TOPICS, None).await?);
         if folders.is_empty() && has_history(image) {
             let words = "this prefix does not hold the cluster's history: correct `storage.remote.url`, or copy all \
                          objects to the new place";
@@ -186,8 +186,8 @@ impl<W: World> Tier<W> {
 
     /// Returns the clusters that have manifests or offsets here, the latest owner first.
     pub(crate) async fn lineage(&self, claims: &[Claim]) -> Result<Vec<String>, Fault> {
-        let (listed, mut all) = (self.world.list(CLUSTERS, None).await?, Vec::new());
-        for cluster in BTreeSet::from_iter(listed.iter().filter_map(|of| of.name.split('/').nth(1))) {
+        let (listed, mut all) = (self.world.list(CLUSTERS).await?, Vec::new());
+        for cluster in BTreeSet::from_iter(listed.iter().filter_map(|(name, _)| name.split('/').nth(1))) {
             // A restore raises the object numbers, so they give the order even where claims are lost.
             let manifest = self.newest_manifest(&self.manifests(cluster).await?, &mut Vec::new()).await?;
             let rank = claims.iter().find(|claim| claim.cluster == cluster).map(Claim::rank);

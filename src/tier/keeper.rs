@@ -166,7 +166,7 @@ impl<W: World> Tier<W> {
                 Garbage::Object(folder, object) => _ = objects.insert((*folder, *object)),
                 Garbage::Folder(folder) if folders(&image).all(|used| used != *folder) => {
                     names.extend(
-                        self.world.list(&folder_name(*folder), None).await?.into_iter().map(|of| of.name),
+                        self.world.list(&folder_name(*folder)).await?.into_iter().map(|(name, _)| name),
                     );
                 }
                 // The restore of an older release has left these.
@@ -181,7 +181,7 @@ impl<W: World> Tier<W> {
                 .map(|(folder, object)| object_name(*folder, *object)),
         );
         for folder in BTreeSet::from_iter(objects.iter().map(|(folder, _)| *folder)) {
-            let patches = self.world.list(&patches_name(folder), None).await?.into_iter().map(|of| of.name);
+            let patches = self.world.list(&patches_name(folder)).await?.into_iter().map(|(name, _)| name);
             names.extend(
                 patches.filter(|name| {
                     parse_name(name).is_some_and(|(_, of, _)| objects.contains(&(folder, of)))

@@ -35,7 +35,7 @@ pub(crate) fn folders(image: &Image) -> impl Iterator<Item = Folder> {
 impl<W: World> Tier<W> {
     /// Returns the manifests of a cluster, oldest first.
     pub(crate) async fn manifests(&self, cluster: &str) -> Result<Vec<Listed>, Fault> {
-        let mut all = self.world.list(&cluster_folder(cluster), None).await?;
+        let mut all = self.world.list_dated(&cluster_folder(cluster), None).await?;
         all.retain(|of| manifest_number(&of.name).is_some());
         all.sort_by_key(|of| manifest_number(&of.name));
         Ok(all)

@@ -100,9 +100,8 @@ pub trait World: 'static {
     /// A failed request may have taken effect, or do so within [`REQUEST_TIME_MAX`].
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), Fault>;
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Fault>;
-    async fn size(&self, name: &str) -> Result<u64, Fault>;
-    /// Returns the objects below a folder. It may leave out the names up to `after`.
-    async fn list(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>, Fault>;
+    /// Returns the names and sizes of the objects below a folder.
+    async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Fault>;
     /// Deletes those of the objects that exist.
     async fn delete(&self, names: Vec<String>) -> Result<(), Fault>;
 
@@ -115,17 +114,34 @@ pub trait World: 'static {
     async fn run(&self, partition: PartitionId, op: Op) -> Answer;
     /// Returns the offsets of the groups that this node coordinates.
     async fn offsets(&self) -> Offsets;
-    /// Whether the group's coordinator answers, and has no offsets of it.
-    async fn is_group_deleted(&self, group: &str) -> bool;
-    /// Reads from a node as a `read_committed` consumer does. `None` means that it certainly lacks the records.
+    fn disk_free_bytes(&self) -> Option<u64>;
+
+    async fn size(&self, name: &str) -> Result<u64, Fault> {
+        Ok(self.get(name, None).await?.len() as u64)
+    }
+
+    /// Like [`Self::list`], but it may leave out the names up to `after`. By default all objects count as old, so
+    /// deletions wait only for the generations of manifests.
+    async fn list_dated(&self, folder: &str, _after: Option<&str>) -> Result<Vec<Listed>, Fault> {
+        Ok(self.list(folder).await?.into_iter().map(|(name, bytes)| Listed::new(name, bytes, 0)).collect())
+    }
+
+    /// Whether the group's coordinator answers, and has no offsets of it. By default saved offsets stay.
+    async fn is_group_deleted(&self, _group: &str) -> bool {
+        false
+    }
+
+    /// Reads from a node as a `read_committed` consumer does. `None` means that it certainly lacks the records. By
+    /// default it fails, so holes are neither repaired nor given up.
     async fn fetch(
         &self,
-        node: NodeId,
-        partition: PartitionId,
-        from: Offset,
-        bytes_max: u32,
-    ) -> Result<Option<ReadOut>, Fault>;
-    fn disk_free_bytes(&self) -> Option<u64>;
+        _node: NodeId,
+        _partition: PartitionId,
+        _from: Offset,
+        _bytes_max: u32,
+    ) -> Result<Option<ReadOut>, Fault> {
+        Err(Fault::Other("this program cannot read from replicas".into()))
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -137,17 +153,24 @@ pub struct Settings {
     /// How many objects are in memory for uploads at once; at least 1.
     pub uploads_max: usize,
     pub cache_bytes: u64,
+    pub defaults: TopicDefaults,
+}
+
+/// What protects the bucket against mistakes and decay. The default is the least.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Safeguards {
     /// How long an object stays after the decision to delete it.
     pub delete_delay: Duration,
     /// With 0, the scrub only compares listings.
     pub scrub_bytes_per_second: u64,
-    pub defaults: TopicDefaults,
 }
 
 /// One node's use of the bucket.
 pub struct Tier<W: World> {
     pub world: W,
     settings: Settings,
+    safeguards: Safeguards,
     cache: RefCell<cache::Cache>,
     readers: RefCell<reader::Readers>,
     lookups: RefCell<spans::Lookups>,
@@ -163,10 +186,15 @@ pub struct Tier<W: World> {
 
 impl<W: World> Tier<W> {
     pub fn new(world: W, settings: Settings) -> Rc<Self> {
+        Self::with_safeguards(world, settings, Safeguards::default())
+    }
+
+    pub fn with_safeguards(world: W, settings: Settings, safeguards: Safeguards) -> Rc<Self> {
         let (cache, readers, lookups, watch, is_owner, is_current, newer, has_skipped) = Default::default();
         Rc::new(Self {
             world,
             settings,
+            safeguards,
             cache,
             readers,
             lookups,

@@ -67,7 +67,7 @@ impl<W: World> Tier<W> {
         });
         let list = async |folder: &Folder| {
             let after = image.tiers.object_next.checked_sub(1).map(|last| object_name(*folder, last));
-            self.world.list(&folder_name(*folder), after.as_deref()).await
+            self.world.list_dated(&folder_name(*folder), after.as_deref()).await
         };
         for some in Vec::from_iter(folders(&image)).chunks(LISTINGS_MAX) {
             for listed in try_join_all(some.iter().map(list)).await?.iter().flatten() {

@@ -69,7 +69,7 @@ impl<W: World> Tier<W> {
     /// Returns the position of the first generation to keep, of `all` from the oldest on. It was the latest when the
     /// delay of deletions began, or is older. `None` means that there is no such generation yet.
     pub(crate) fn oldest_kept(&self, all: &[Listed]) -> Option<usize> {
-        let delay_ms = self.settings.delete_delay.as_millis() as i64;
+        let delay_ms = self.safeguards.delete_delay.as_millis() as i64;
         let is_aged =
             |of: &Listed| delay_ms == 0 || of.modified_ms.saturating_add(delay_ms) <= self.world.wall_ms();
         all[..all.len().saturating_sub(GENERATIONS - 1)].iter().rposition(is_aged)
@@ -80,7 +80,7 @@ impl<W: World> Tier<W> {
     }
 
     pub(crate) async fn inventory(&self, folder: Folder) -> Result<Inventory, Fault> {
-        let listed = self.world.list(&folder_name(folder), None).await?;
+        let listed = self.world.list_dated(&folder_name(folder), None).await?;
         Ok(inventories(listed).remove(&folder).unwrap_or_default())
     }
 

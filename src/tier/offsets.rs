@@ -115,7 +115,7 @@ impl<W: World> Tier<W> {
     /// Returns the generations of each node, oldest first.
     async fn generations(&self, cluster: &str) -> Result<BTreeMap<String, Vec<Listed>>, Fault> {
         let (mut listed, mut nodes) =
-            (self.world.list(&cluster_folder(cluster), None).await?, BTreeMap::<_, Vec<_>>::new());
+            (self.world.list_dated(&cluster_folder(cluster), None).await?, BTreeMap::<_, Vec<_>>::new());
         // An older release writes one object without a number, also after a downgrade.
         listed.sort_by_key(|of| {
             offsets_number(&of.name).map(|(_, at)| if at == 0 { of.modified_ms } else { at })

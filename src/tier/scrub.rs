@@ -246,7 +246,7 @@ impl<W: World> Tier<W> {
     pub(crate) async fn scrub(self: &Rc<Self>) {
         let rounds = async |is_deep: bool| {
             let mut rest = LISTING_INTERVALS;
-            while !is_deep || self.settings.scrub_bytes_per_second > 0 {
+            while !is_deep || self.safeguards.scrub_bytes_per_second > 0 {
                 self.world.sleep(self.settings.interval * rest).await;
                 let result = self.scrub_once(is_deep).await;
                 rest = if is_deep && result == Ok(true) { ROUND_INTERVALS } else { LISTING_INTERVALS };
@@ -291,7 +291,7 @@ impl<W: World> Tier<W> {
                 if is_deep {
                     let bytes = checked.as_ref().map_or(0, |findings| findings.bytes).max(SPAN_BYTES_MIN);
                     self.world
-                        .sleep(Duration::from_millis(bytes * 1000 / self.settings.scrub_bytes_per_second))
+                        .sleep(Duration::from_millis(bytes * 1000 / self.safeguards.scrub_bytes_per_second))
                         .await;
                 }
                 result = checked.and(result);

@@ -135,8 +135,10 @@ impl<W: World> Tier<W> {
 
     pub(crate) async fn patches(&self, place: Place) -> Result<Vec<Source>, Fault> {
         let mut all = Vec::new();
-        for listed in
-            self.world.list(&patch_folder(place.folder, place.span.extent.object, place.index), None).await?
+        for listed in self
+            .world
+            .list_dated(&patch_folder(place.folder, place.span.extent.object, place.index), None)
+            .await?
         {
             let footer = unless_lost(self.footer(&listed.name, listed.bytes).await)?.unwrap_or_default();
             let parts = footer.parts.iter().filter(|part| part.span.level == place.span.level);

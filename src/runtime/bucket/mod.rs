@@ -26,7 +26,7 @@ use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
 use highwater_shards::time::Instant;
 pub(crate) use highwater_tier::Status;
-use highwater_tier::{Fault, Findings, Listed, Offsets, Scope, Settings, Tier, World};
+use highwater_tier::{Fault, Findings, Listed, Offsets, Safeguards, Scope, Settings, Tier, World};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{LocalSet, spawn_local};
@@ -137,10 +137,11 @@ impl Opened {
             object_bytes,
             uploads_max: (half / object_bytes).min(UPLOADS_MAX) as usize,
             cache_bytes: half,
-            delete_delay: remote.delete_delay,
-            scrub_bytes_per_second: remote.scrub_bytes_per_second,
             defaults: config.topic_defaults(),
         };
+        let mut safeguards = Safeguards::default();
+        safeguards.delete_delay = remote.delete_delay;
+        safeguards.scrub_bytes_per_second = remote.scrub_bytes_per_second;
         let (answers, inbox) = mpsc::unbounded_channel();
         let enter = |(shard, gate): (usize, &Gate)| gate.enter(Arc::new(Mailbox(shard, answers.clone())));
         let (shards, commands) = (gates.iter().enumerate().map(enter).collect(), commands.downgrade());
@@ -164,8 +165,8 @@ impl Opened {
                 images,
                 data_dir,
             };
-            LocalSet::new()
-                .block_on(&runtime, serve(Tier::new(node, settings), inbox, status_sender, queued));
+            let tier = Tier::with_safeguards(node, settings, safeguards);
+            LocalSet::new().block_on(&runtime, serve(tier, inbox, status_sender, queued));
             runtime.shutdown_background();
         })?;
         Ok(Bucket { status, tasks })
@@ -300,7 +301,11 @@ impl World for Node {
         self.store.size(name).await
     }
 
-    async fn list(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>, Fault> {
+    async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Fault> {
+        Ok(self.list_dated(folder, None).await?.into_iter().map(|of| (of.name, of.bytes)).collect())
+    }
+
+    async fn list_dated(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>, Fault> {
         self.store.list(folder, after).await
     }
 

@@ -70,8 +70,10 @@ pub(crate) struct Tiered {
 }
 
 pub(super) async fn run(tier: &Rc<Tier<Node>>, orders: Orders) -> Result<Report, String> {
-    let plan =
-        tier.plan_restore(orders.until_ms.unwrap_or(i64::MAX)).await.map_err(|fault| fault.to_string())?;
+    let mut plan = tier
+        .plan_restore_until(orders.until_ms.unwrap_or(i64::MAX))
+        .await
+        .map_err(|fault| fault.to_string())?;
     let image = &plan.image;
     let is_empty = |topic: &&std::sync::Arc<_>| {
         Purpose::of(topic).is_none()
@@ -105,14 +107,15 @@ pub(super) async fn run(tier: &Rc<Tier<Node>>, orders: Orders) -> Result<Report,
         let mut consent = Consent::default();
         (consent.force, consent.accept_loss, consent.read_only) =
             (orders.force, orders.accept_loss, orders.read_only);
-        report.done = Some(apply(tier, &plan, consent).await?);
+        plan.confirm(consent).map_err(|fault| fault.to_string())?;
+        report.done = Some(apply(tier, &plan).await?);
     }
     Ok(report)
 }
 
-async fn apply(tier: &Tier<Node>, plan: &Restore, consent: Consent) -> Result<Restored, String> {
+async fn apply(tier: &Tier<Node>, plan: &Restore) -> Result<Restored, String> {
     let (node, stopping) = (&tier.world, "the node is stopping");
-    tier.await_topics(plan, consent).await.map_err(|fault| fault.to_string())?;
+    tier.await_topics(plan).await.map_err(|fault| fault.to_string())?;
     let mut done = restore(&plan.image, &node.commands.upgrade().ok_or(stopping)?).await.ok_or(stopping)?;
     let mut is_whole = true;
     for (group, offsets) in &plan.offsets {
@@ -144,9 +147,7 @@ async fn apply(tier: &Tier<Node>, plan: &Restore, consent: Consent) -> Result<Re
     is_whole &= plan.image.security.users.keys().all(|name| image.security.users.contains_key(name))
         && image.security.acls.len() >= plan.image.security.acls.len();
     match is_whole {
-        true => {
-            done.failures.extend(tier.take_over(plan, consent).await.err().map(|fault| fault.to_string()))
-        }
+        true => done.failures.extend(tier.take_over(plan).await.err().map(|fault| fault.to_string())),
         false => done.failures.push("the bucket is not taken over yet: run this again".into()),
     }
     Ok(done)

@@ -43,6 +43,7 @@ pub struct Restore {
     pub missing: Vec<String>,
     /// Whether any of that is a loss that the operator has to accept.
     pub has_losses: bool,
+    consent: Consent,
     gaps: Vec<(Place, Range<Offset>)>,
     claims: Vec<Claim>,
     generation: u64,
@@ -83,7 +84,8 @@ impl Restore {
         self.has_losses = true;
     }
 
-    fn check(&self, consent: Consent) -> Result<(), Fault> {
+    /// Fails unless the operator has allowed all that the restore needs. Call it before the first step.
+    pub fn confirm(&mut self, consent: Consent) -> Result<(), Fault> {
         if self.may_live && !consent.force && !consent.read_only {
             return Err(Fault::Other(format!(
                 "cluster {} wrote to the bucket {} s ago and may still run: stop it, practise with --read-only, or add \
@@ -97,13 +99,19 @@ impl Restore {
                 "the bucket has gaps: put the objects back, or else add --accept-loss".into(),
             ));
         }
+        self.consent = consent;
         Ok(())
     }
 }
 
 impl<W: World> Tier<W> {
-    /// Reads the bucket, and changes nothing. It takes the newest manifest that is sound and not after `until_ms`.
-    pub async fn plan_restore(self: &Rc<Self>, until_ms: i64) -> Result<Restore, Fault> {
+    /// Reads the bucket, and changes nothing.
+    pub async fn plan_restore(self: &Rc<Self>) -> Result<Restore, Fault> {
+        self.plan_restore_until(i64::MAX).await
+    }
+
+    /// Likewise, from the newest manifest that is sound and not after `until_ms`.
+    pub async fn plan_restore_until(self: &Rc<Self>, until_ms: i64) -> Result<Restore, Fault> {
         let (claims, own) = (self.claims().await?, self.world.image());
         let mut newest = claims.iter().take_while(|claim| claim.rank() == claims[0].rank());
         match newest.find(|claim| *claim.cluster != *own.cluster_id) {
@@ -193,8 +201,7 @@ impl<W: World> Tier<W> {
     }
 
     /// The first step: has the metadata wait for the topics. The caller then creates them.
-    pub async fn await_topics(&self, plan: &Restore, consent: Consent) -> Result<(), Fault> {
-        plan.check(consent)?;
+    pub async fn await_topics(&self, plan: &Restore) -> Result<(), Fault> {
         let producer_id_next = ProducerId(plan.image.producer_id_next.0 + NUMBERS_SKIPPED);
         self.skip_numbers(plan.object_next + NUMBERS_SKIPPED, producer_id_next).await?;
         // Whoever deleted a topic of an earlier attempt meant this cluster's view of it, and not the objects.
@@ -226,8 +233,8 @@ impl<W: World> Tier<W> {
     }
 
     /// The last step: makes the bucket this cluster's. The old one stops writing to it, should it still run.
-    pub async fn take_over(&self, plan: &Restore, consent: Consent) -> Result<(), Fault> {
-        if consent.read_only {
+    pub async fn take_over(&self, plan: &Restore) -> Result<(), Fault> {
+        if plan.consent.read_only {
             return Ok(());
         }
         let image = self.world.image();
@@ -240,7 +247,7 @@ impl<W: World> Tier<W> {
             )));
         }
         // This needs no clock, and so finds a cluster whose clock is behind.
-        if !consent.force && self.claims().await?.first() != plan.claims.first() {
+        if !plan.consent.force && self.claims().await?.first() != plan.claims.first() {
             return Err(Fault::Other("another cluster has written to the bucket during the restore, so it is not taken over: stop that one".into()));
         }
         // What the old cluster's retention had decided is carried out after a new delay.
@@ -250,7 +257,7 @@ impl<W: World> Tier<W> {
                 .propose(Change::Inherit { object_next: 0, producer_id_next: ProducerId(0), garbage })
                 .await?;
         }
-        for (place, gap) in &plan.gaps {
+        for (place, gap) in plan.gaps.iter().filter(|_| plan.consent.accept_loss) {
             self.give_up(*place, gap.clone()).await?;
         }
         let claim =

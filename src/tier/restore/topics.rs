@@ -32,7 +32,7 @@ struct Later {
 impl<W: World> Tier<W> {
     pub(super) async fn plan_topics(self: &Rc<Self>, plan: &mut Restore) -> Result<(), Fault> {
         let (mut folders, tiers) =
-            (inventories(self.world.list(TOPICS, None).await?), plan.image.tiers.clone());
+            (inventories(self.world.list_dated(TOPICS, None).await?), plan.image.tiers.clone());
         let ids = BTreeMap::from_iter(tiers.shelves.iter().map(|(id, shelf)| (shelf.folder, *id)));
         ids.keys().for_each(|folder| _ = folders.entry(*folder).or_default());
         // Of two topics with one name, the later gets it.

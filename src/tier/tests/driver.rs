@@ -15,7 +15,7 @@ use highwater_shards::mail::{EpochEnd, ReadOut};
 use super::bucket::DELAY_MS;
 use super::cluster::{Cluster, NODES, Sim};
 use super::outside::Outside;
-use crate::{Consent, Fault, REQUEST_TIME_MAX, Restore, Settings, Tier};
+use crate::{Consent, Fault, REQUEST_TIME_MAX, Restore, Safeguards, Settings, Tier};
 
 pub const SECOND: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(200);
@@ -48,8 +48,6 @@ impl Driver {
             object_bytes,
             uploads_max: 3,
             cache_bytes: 256 << 10,
-            delete_delay: Duration::from_millis(DELAY_MS as u64),
-            scrub_bytes_per_second: 64 << 20,
             defaults,
         };
         let mut driver = Self {
@@ -70,7 +68,12 @@ impl Driver {
     }
 
     pub fn start(&mut self, node: NodeId) {
-        let tier = Tier::new(Outside(Rc::clone(&self.sim), node), Settings { node, ..self.settings.clone() });
+        let safeguards = Safeguards {
+            delete_delay: Duration::from_millis(DELAY_MS as u64),
+            scrub_bytes_per_second: 64 << 20,
+        };
+        let settings = Settings { node, ..self.settings.clone() };
+        let tier = Tier::with_safeguards(Outside(Rc::clone(&self.sim), node), settings, safeguards);
         self.sim.cluster().nodes.get_mut(&node).unwrap().is_down = false;
         self.sim.executor.spawn(Some(node), Rc::clone(&tier).run());
         self.tiers.insert(node, tier);
@@ -289,9 +292,11 @@ impl Driver {
 
     /// Restores the bucket into this cluster.
     pub fn restore_with(&mut self, consent: Consent) -> Result<Rc<Restore>, Fault> {
-        let plan = Rc::new(self.block_on(async |tier| tier.plan_restore(i64::MAX).await)?);
+        let mut plan = self.block_on(async |tier| tier.plan_restore().await)?;
+        plan.confirm(consent)?;
+        let plan = Rc::new(plan);
         let (first, last) = (Rc::clone(&plan), Rc::clone(&plan));
-        self.block_on(async move |tier| tier.await_topics(&first, consent).await)?;
+        self.block_on(async move |tier| tier.await_topics(&first).await)?;
         let mut cluster = self.sim.cluster();
         (cluster.bucket.inherited, cluster.has_gaps) =
             (cluster.bucket.names("").into_iter().collect(), plan.has_losses);
@@ -306,7 +311,7 @@ impl Driver {
             }
         }
         self.run(SECOND, 0);
-        self.block_on(async move |tier| tier.take_over(&last, consent).await).map(|()| plan)
+        self.block_on(async move |tier| tier.take_over(&last).await).map(|()| plan)
     }
 }
 

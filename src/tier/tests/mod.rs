@@ -9,6 +9,7 @@ mod driver;
 mod executor;
 mod losses;
 mod outside;
+mod released;
 mod replays;
 mod rivals;
 
@@ -208,7 +209,7 @@ fn a_restore_names_what_is_missing_and_a_second_cluster_writes_nothing() {
     );
     driver.found("second");
     let before = driver.sim.cluster().bucket.objects.clone();
-    let plan = driver.block_on(async |tier| tier.plan_restore(i64::MAX).await).unwrap();
+    let plan = driver.block_on(async |tier| tier.plan_restore().await).unwrap();
     assert!(plan.may_live && plan.missing.len() == 1);
     assert!(plan.missing[0].starts_with(&format!("t/0, offsets {} to {}", lost.base, lost.end.0 - 1)));
     driver.create("other", 1, &[]);

@@ -101,11 +101,11 @@ impl World for Outside {
         Ok(bytes.into())
     }
 
-    async fn size(&self, name: &str) -> Result<u64, Fault> {
-        Ok(self.get(name, None).await?.len() as u64)
+    async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Fault> {
+        Ok(self.list_dated(folder, None).await?.into_iter().map(|of| (of.name, of.bytes)).collect())
     }
 
-    async fn list(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>, Fault> {
+    async fn list_dated(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>, Fault> {
         let folder = format!("{folder}/");
         let first = after.map_or(folder.clone(), |after| format!("{after}\0"));
         self.request(move |cluster| {

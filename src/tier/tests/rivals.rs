@@ -104,7 +104,8 @@ fn a_deleted_topic_can_be_restored_within_the_delay() {
     let (before_ms, end) = (old.sim.wall_ms(), old.history(partition).end());
     delete_topics(&old);
     old.run(7 * SECOND, 0);
-    let plan = old.heir("second").block_on(async move |tier| tier.plan_restore(before_ms).await).unwrap();
+    let plan =
+        old.heir("second").block_on(async move |tier| tier.plan_restore_until(before_ms).await).unwrap();
     assert!(plan.missing.is_empty() && plan.topics[0].offsets == end.0);
 }
 
