@@ -54,6 +54,18 @@ impl AdminArgs {
     pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, Failure> {
         insist(&mut Client::new(self)?, path, body)?.read()
     }
+
+    /// Returns a function like [`Self::post`] whose calls all go to the same node.
+    #[cfg(feature = "remote")]
+    pub(super) fn one_node(&self) -> Result<impl Fn(&str, &Value) -> Result<Answer, Failure>, Failure> {
+        let mut client = Client::new(self)?;
+        let chosen = client
+            .on_any(|client, at, access| client.get_from(at, access, "/healthz").map(|_| at.to_owned()))?;
+        client.ports.retain(|(at, _)| *at == chosen);
+        Ok(move |path: &str, body: &Value| {
+            insist(&mut Client { until: Instant::now() + client.timeout, ..client.clone() }, path, body)
+        })
+    }
 }
 
 impl Answer {

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::AdminArgs;
 use super::admin::report;
 use super::output::{count, printable, show, size};
-use super::progress::step;
+use super::progress::Progress;
 use crate::error::{ExitStatus, Failure};
 
 pub(super) const HELP: &str = "\
@@ -20,9 +20,6 @@ Examples:
 
 `highwater restore bucket` restores a cluster from its bucket.
 ";
-
-/// So many answers of the node lie between two lines of progress.
-const PROGRESS_EVERY: u64 = 10;
 
 /// The subcommands of `highwater bucket`.
 #[derive(Debug, Subcommand)]
@@ -107,20 +104,15 @@ impl BucketCommand {
 fn verify(args: &VerifyArgs, is_accepted: Option<bool>, out: &mut dyn Write) -> Result<(), Failure> {
     let (mut scope, mut all) = (args.only.clone().unwrap_or_default(), Findings::default());
     (scope.offset, scope.accept_loss) = (args.offset, is_accepted == Some(true));
-    let (mut result, mut answers) = (Ok(()), 0_u64);
+    let (mut result, mut progress) = (Ok(()), Progress::new());
     while result.is_ok() {
         result = args.admin.post("/bucket/verify", &json!(scope)).map(|more| all.append(more));
         let Some((topic, index, offset)) = &all.next else { break };
-        answers += 1;
-        if answers.is_multiple_of(PROGRESS_EVERY) {
-            step(&printable(&format!(
-                "checked {}, up to offset {offset} of {topic}/{index}",
-                size(all.bytes)
-            )));
-        }
+        progress.show(&format!("checked {}, up to offset {offset} of {topic}/{index}", size(all.bytes)));
         scope.from.clone_from(&all.next);
     }
-    if answers == 0 {
+    drop(progress);
+    if scope.from.is_none() {
         result.clone()?;
     }
     let mut lines = Vec::from_iter(all.notes.iter().map(|note| printable(&format!("note: {note}"))));

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use highwater_metadata::tiers::{Folder, Span};
 
 use crate::format::{Footer, folder_name, parse_name};
@@ -13,8 +12,6 @@ use crate::{Fault, Listed, Tier, World};
 pub(crate) const GENERATIONS: usize = 3;
 /// What has not changed is written anew after so many intervals, in case its copies have been damaged.
 pub(crate) const REFRESH_INTERVALS: u32 = 60;
-/// So many footers are read at once.
-pub(crate) const FOOTERS_MAX: usize = 16;
 /// No footer is longer.
 const FOOTER_BYTES_MAX: u64 = 40 * 1024;
 
@@ -96,27 +93,22 @@ impl<W: World> Tier<W> {
         Err(Fault::Damaged(name.into()))
     }
 
-    /// Returns for each object the spans that it holds, as a commit of all would have them. The patches of a lost
-    /// object speak for it. An object of which nothing is known has no parts.
-    pub(crate) async fn footers(&self, objects: &[(&u64, &Entry)]) -> Result<Vec<Footer>, Fault> {
-        let read = async |&(&object, entry): &(&u64, &Entry)| {
-            let mut all = Footer::default();
-            for (at, listed) in entry.original.iter().chain(&entry.patches).enumerate() {
-                let Some(footer) = unless_lost(self.footer(&listed.name, listed.bytes).await)? else {
-                    continue;
-                };
-                all.parts.extend(footer.parts);
-                all.label = all.label.or(footer.label);
-                if at == 0 && entry.original.is_some() {
-                    break;
-                }
+    /// Returns the spans that an object holds, as a commit of all would have them. The patches of a lost object speak
+    /// for it. An object of which nothing is known has no parts.
+    pub(crate) async fn contents(&self, object: u64, entry: &Entry) -> Result<Footer, Fault> {
+        let mut all = Footer::default();
+        for (at, listed) in entry.original.iter().chain(&entry.patches).enumerate() {
+            let Some(footer) = unless_lost(self.footer(&listed.name, listed.bytes).await)? else { continue };
+            all.parts.extend(footer.parts);
+            all.label = all.label.or(footer.label);
+            if at == 0 && entry.original.is_some() {
+                break;
             }
-            let sharers = all.parts.len() as u32;
-            all.parts
-                .iter_mut()
-                .for_each(|part| (part.span.extent.object, part.span.sharers) = (object, sharers));
-            Ok(all)
-        };
-        try_join_all(objects.iter().map(read)).await
+        }
+        let sharers = all.parts.len() as u32;
+        all.parts
+            .iter_mut()
+            .for_each(|part| (part.span.extent.object, part.span.sharers) = (object, sharers));
+        Ok(all)
     }
 }

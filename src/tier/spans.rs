@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{LocalBoxFuture, Shared};
+use futures_util::future::{LocalBoxFuture, Shared, try_join_all};
 use highwater_metadata::envelope::Schema;
 use highwater_metadata::tiers::{Folder, Garbage, History, Span};
 use highwater_shards::ids::{Offset, PartitionIndex};
@@ -16,12 +16,14 @@ use serde::de::DeserializeOwned;
 
 use crate::chain::{chain, gap, is_gap};
 use crate::format::{self, PAGE, object_name, patch_folder};
-use crate::objects::{FOOTERS_MAX, unless_lost};
+use crate::objects::unless_lost;
 use crate::{Fault, Tier, World};
 
 /// How long the patches of a span are remembered, and a page that was rebuilt.
 const PATCHES_TIME: Duration = Duration::from_secs(1);
 const REBUILT_TIME: Duration = Duration::from_secs(600);
+/// So many footers are read at once to rebuild a page.
+const FOOTERS_MAX: usize = 16;
 
 /// A span of one partition's history.
 #[derive(Clone, Copy, Debug)]
@@ -183,7 +185,8 @@ impl<W: World> Tier<W> {
             let end = spans.last().map_or(page.base, |last| last.end);
             spans.extend((end < page.end).then(|| gap(index, end..page.end, page.epochs.1, &page)));
             let Some(objects) = batches.next().filter(|_| spans.iter().any(is_gap)) else { return Ok(spans) };
-            let parts = self.footers(objects).await?.into_iter().flat_map(|footer| footer.parts);
+            let footers = try_join_all(objects.iter().map(|(object, entry)| self.contents(**object, entry)));
+            let parts = footers.await?.into_iter().flat_map(|footer| footer.parts);
             candidates
                 .extend(parts.filter(|part| part.index == index).map(|part| part.span).filter(is_within));
         }

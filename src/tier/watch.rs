@@ -37,6 +37,8 @@ pub struct Status {
     pub holes: u64,
     pub repairs: u64,
     pub scrubbed_bytes: u64,
+    /// How many listings, footers, pages and gaps the latest restore has dealt with.
+    pub restore_lookups: u64,
 }
 
 /// What can fail. The first problem is the one that is shown.

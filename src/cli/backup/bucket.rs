@@ -8,9 +8,9 @@ use serde_json::json;
 
 use crate::cli::AdminArgs;
 use crate::cli::output::{Table, count, printable, refused, show, size};
-use crate::cli::progress::step;
+use crate::cli::progress::{Progress, step};
 use crate::error::{ExitStatus, Failure};
-use crate::runtime::bucket::Report;
+use crate::runtime::bucket::{Report, RestoreProgress};
 
 /// The arguments of `highwater restore bucket`.
 #[derive(Debug, Args)]
@@ -36,6 +36,7 @@ pub struct BucketArgs {
 
 pub(super) fn restore(args: &BucketArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let until_ms = args.ago.map(|seconds| clock::wall_ms() - i64::from(seconds) * 1000);
+    let post = args.admin.one_node()?;
     let ask = |apply: bool| {
         let orders = [
             ("apply", json!(apply)),
@@ -46,7 +47,13 @@ pub(super) fn restore(args: &BucketArgs, out: &mut dyn Write) -> Result<(), Fail
         ];
         // An older node refuses the orders that it does not know.
         let given = orders.into_iter().filter(|(_, value)| !value.is_null() && *value != false);
-        args.admin.post::<Report>("/bucket/restore", &given.collect())
+        let (mut answer, mut line) = (post("/bucket/restore?background", &given.collect())?, Progress::new());
+        while let Ok(progress) = answer.read::<RestoreProgress>() {
+            let doing = if apply { "restoring" } else { "reading the bucket" };
+            line.show(&format!("{doing}: {} so far", count(progress.lookups as usize, "lookup")));
+            answer = post("/bucket/restore/result", &json!(progress))?;
+        }
+        answer.read::<Report>()
     };
     let plan = ask(false)?;
     if plan.has_losses && !args.accept_loss {

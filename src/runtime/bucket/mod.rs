@@ -1,6 +1,7 @@
 //! The thread `bucket`, which runs the tasks of [`highwater_tier`] and gives them the bucket, the shards and the control
 //! core. It stays off the shards' cores, and ends with the node.
 
+mod background;
 mod calls;
 mod checksums;
 mod credentials;
@@ -31,6 +32,8 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{LocalSet, spawn_local};
 
+use self::background::BackgroundRestores;
+pub(crate) use self::background::RestoreProgress;
 pub(crate) use self::restore::{Orders, Report};
 use self::store::Store;
 use super::{Command, NodeClient, NodeError, ask};
@@ -56,6 +59,7 @@ type Task = Box<dyn FnOnce(Rc<Tier<Node>>) -> LocalBoxFuture<'static, ()> + Send
 pub(crate) struct Bucket {
     status: watch::Receiver<Status>,
     tasks: mpsc::Sender<Task>,
+    restores: watch::Sender<BackgroundRestores>,
 }
 
 impl Bucket {
@@ -75,13 +79,17 @@ impl Bucket {
         self.run(async |tier| tier.resume().await.map_err(|fault| fault.to_string())).await
     }
 
+    fn reserve(&self) -> Result<mpsc::Permit<'_, Task>, &'static str> {
+        self.tasks.try_reserve().map_err(|_| "another restore or check of the bucket is under way")
+    }
+
     async fn run<T: Send + 'static>(
         &self,
         task: impl AsyncFnOnce(Rc<Tier<Node>>) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
         let (reply, report) = oneshot::channel();
         let task: Task = Box::new(|tier| Box::pin(async move { _ = reply.send(task(tier).await) }));
-        self.tasks.try_send(task).map_err(|_| "another restore or check of the bucket is under way")?;
+        self.reserve()?.send(task);
         report.await.map_err(|_| "the node is stopping")?
     }
 }
@@ -169,7 +177,7 @@ impl Opened {
             LocalSet::new().block_on(&runtime, serve(tier, inbox, status_sender, queued));
             runtime.shutdown_background();
         })?;
-        Ok(Bucket { status, tasks })
+        Ok(Bucket { status, tasks, restores: watch::Sender::default() })
     }
 }
 

@@ -23,8 +23,10 @@ use crate::runtime::restore::{Restored, restore};
 /// How often a commit is tried while its coordinator is not ready, and the pause in between.
 const TRIES: u32 = 150;
 const PAUSE: Duration = Duration::from_millis(200);
+/// The most lines on what is missing, so that the report fits into an answer.
+const MISSING_MAX: usize = 100_000;
 
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Orders {
     /// Without it the report only says what would be done.
@@ -96,13 +98,16 @@ pub(super) async fn run(tier: &Rc<Tier<Node>>, orders: Orders) -> Result<Report,
         users: image.security.users.len(),
         acls: image.security.acls.len(),
         groups: plan.offsets.len(),
-        missing: plan.missing.clone(),
+        missing: plan.missing.iter().take(MISSING_MAX).cloned().collect(),
         has_losses: plan.has_losses,
         manifest: plan.manifest.as_ref().map(|(name, _)| name.clone()),
         manifest_age_seconds: plan.manifest.as_ref().map(|(_, ms)| ms / 1000),
         offsets_age_seconds: plan.offsets_age_ms.map(|ms| ms / 1000),
         done: None,
     };
+    if plan.missing.len() > MISSING_MAX {
+        report.missing.push(format!("{} more", plan.missing.len() - MISSING_MAX));
+    }
     if orders.apply {
         let mut consent = Consent::default();
         (consent.force, consent.accept_loss, consent.read_only) =

@@ -1,36 +1,46 @@
 //! The routes behind `highwater restore bucket` and `highwater bucket`. Each takes a POST with JSON.
+//!
+//! `/bucket/restore` answers when it is done. With `?background`, which an older node ignores, it may answer with a
+//! [`RestoreProgress`] instead. `/bucket/restore/result` takes that, and answers likewise.
 
 use std::net::SocketAddr;
 
 use hyper::body::Incoming;
-use hyper::{Method, Request};
+use hyper::{Method, Request, Uri};
 use serde_json::json;
 
 use super::operations::{read, respond};
 use super::{Answer, cluster, not_allowed};
 use crate::control::membership::change::Unchanged;
+use crate::runtime::bucket::RestoreProgress;
 use crate::runtime::page::Page;
 
 const RESTORE: &str = "/bucket/restore";
+const RESULT: &str = "/bucket/restore/result";
 const VERIFY: &str = "/bucket/verify";
-pub(super) const ROUTES: [&str; 3] = [RESTORE, VERIFY, "/bucket/resume"];
+pub(super) const ROUTES: [&str; 4] = [RESTORE, RESULT, VERIFY, "/bucket/resume"];
 
 pub(super) async fn change(request: Request<Incoming>, client: SocketAddr, page: &Page) -> Answer {
     if request.method() != Method::POST {
         return not_allowed("POST", "only POST is answered here\n");
     }
-    let route = request.uri().path().to_owned();
+    let uri = request.uri().clone();
     match cluster::body_within(request, client, cluster::BODY_BYTES_MAX).await {
-        Ok(body) => respond(carry_out(page, &route, &body).await),
+        Ok(body) => respond(carry_out(page, &uri, &body).await),
         Err(refused) => refused,
     }
 }
 
-async fn carry_out(page: &Page, route: &str, body: &[u8]) -> Result<String, Unchanged> {
+async fn carry_out(page: &Page, uri: &Uri, body: &[u8]) -> Result<String, Unchanged> {
     let bucket = page.local.bucket.as_ref();
     let bucket =
         bucket.ok_or_else(|| Unchanged::refused("this node has no bucket: set `storage.remote.url`"))?;
-    let answer = match route {
+    let answer = match uri.path() {
+        RESTORE if uri.query() == Some("background") => {
+            let id = bucket.begin_restore(read(body)?).map_err(Unchanged::refused)?;
+            Ok(bucket.poll_restore(id).await?)
+        }
+        RESULT => Ok(bucket.poll_restore(read::<RestoreProgress>(body)?.restore_id).await?),
         RESTORE => bucket.restore(read(body)?).await.map(|report| json!(report)),
         VERIFY => bucket.verify(read(body)?).await.map(|findings| json!(findings)),
         _ => bucket.resume().await.map(|is_resumed| json!(is_resumed)),

@@ -5,9 +5,11 @@
 
 mod topics;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
+use futures_util::future::try_join_all;
 use highwater_metadata::image::Image;
 use highwater_metadata::tiers::{Change, Folder, Garbage, ITEMS_MAX, Shelf};
 use highwater_shards::ids::{Offset, PartitionIndex, ProducerId};
@@ -23,6 +25,10 @@ use crate::{Fault, Offsets, Tier, World};
 const SILENT_MS_MIN: i64 = 30_000;
 /// The interval that a cluster without heartbeats is taken to have at least.
 const USUAL_INTERVAL_MS: i64 = 60_000;
+/// A restore has so many requests in flight.
+const REQUESTS_MAX: usize = 64;
+/// How often it repeats one that has failed.
+const RETRIES_MAX: usize = 4;
 
 /// What a restore will do.
 #[derive(Default)]
@@ -84,6 +90,33 @@ impl Restore {
         self.has_losses = true;
     }
 
+    /// Cuts the offsets of groups to the ends of the histories. Those beyond are the only trace of later records.
+    fn cut_offsets(&mut self) {
+        let shelves = BTreeMap::from_iter(self.topics.iter().map(|topic| (&topic.name, &topic.shelf)));
+        let mut beyond = BTreeMap::new();
+        for offsets in self.offsets.values_mut() {
+            offsets.retain(|(topic, _), _| shelves.contains_key(topic));
+            for ((topic, index), offset) in offsets {
+                let end = shelves[topic]
+                    .histories
+                    .get(&PartitionIndex(*index))
+                    .map_or(0, |history| history.end().0);
+                if *offset > end {
+                    let last = beyond.entry((topic, index, end)).or_insert(end);
+                    *last = (*offset - 1).max(*last);
+                    *offset = end;
+                }
+            }
+        }
+        self.missing.extend(beyond.into_iter().map(|((topic, index, end), last)| {
+            format!(
+                "{topic}/{index}, offsets {end} to {last}: a group had read them, but they were not uploaded yet, or \
+                 the last objects are lost"
+            )
+        }));
+        self.offsets.retain(|_, offsets| !offsets.is_empty());
+    }
+
     /// Fails unless the operator has allowed all that the restore needs. Call it before the first step.
     pub fn confirm(&mut self, consent: Consent) -> Result<(), Fault> {
         if self.may_live && !consent.force && !consent.read_only {
@@ -112,6 +145,7 @@ impl<W: World> Tier<W> {
 
     /// Likewise, from the newest manifest that is sound and not after `until_ms`.
     pub async fn plan_restore_until(self: &Rc<Self>, until_ms: i64) -> Result<Restore, Fault> {
+        self.watch.borrow_mut().status.restore_lookups = 0;
         let (claims, own) = (self.claims().await?, self.world.image());
         let mut newest = claims.iter().take_while(|claim| claim.rank() == claims[0].rank());
         match newest.find(|claim| *claim.cluster != *own.cluster_id) {
@@ -133,17 +167,22 @@ impl<W: World> Tier<W> {
                 "the bucket has no manifest and no records under this prefix: check `storage.remote.url`";
             return Err(Fault::Other(words.into()));
         }
-        plan.topics.iter().try_for_each(|topic| check_twin(topic, &own))?;
+        plan.topics.iter().try_for_each(|topic| check_twin(topic, &self.world.image()))?;
         self.judge_life(&mut plan).await?;
-        let ends = |(topic, index): &(String, u32)| {
-            let shelf = &plan.topics.iter().find(|known| known.name == *topic)?.shelf;
-            Some(shelf.histories.get(&PartitionIndex(*index)).map_or(0, |history| history.end().0))
-        };
-        for offsets in plan.offsets.values_mut() {
-            offsets.retain(|at, offset| ends(at).map(|end| *offset = end.min(*offset)).is_some());
-        }
-        plan.offsets.retain(|_, offsets| !offsets.is_empty());
+        plan.cut_offsets();
         Ok(plan)
+    }
+
+    /// Runs one of a restore's many requests. A short outage must not undo the work of all the others.
+    async fn with_retries<T>(&self, request: impl AsyncFn() -> Result<T, Fault>) -> Result<T, Fault> {
+        self.watch.borrow_mut().status.restore_lookups += 1;
+        for _ in 0..RETRIES_MAX {
+            match request().await {
+                Err(Fault::Other(_)) => self.world.sleep(self.retry_time()).await,
+                result => return result,
+            }
+        }
+        request().await
     }
 
     /// A cluster that was lost just after its own restore has saved nothing yet, and its predecessor stands in.
@@ -185,7 +224,7 @@ impl<W: World> Tier<W> {
 
     async fn judge_life(&self, plan: &mut Restore) -> Result<(), Fault> {
         let mut interval_ms = USUAL_INTERVAL_MS.max(self.settings.interval.as_millis() as i64);
-        if let Some(newest) = self.claims().await?.first() {
+        if let Some(newest) = self.with_retries(async || self.claims().await).await?.first() {
             // An older release has no heartbeats, and writes the time into its claim.
             let name = Claim { heartbeat: None, ..newest.clone() }.name();
             let signed =
@@ -234,10 +273,12 @@ impl<W: World> Tier<W> {
 
     /// The last step: makes the bucket this cluster's. The old one stops writing to it, should it still run.
     pub async fn take_over(&self, plan: &Restore) -> Result<(), Fault> {
+        let image = self.world.image();
+        // A client may have created a topic of the same name since the plan was made.
+        plan.topics.iter().try_for_each(|topic| check_twin(topic, &image))?;
         if plan.consent.read_only {
             return Ok(());
         }
-        let image = self.world.image();
         let is_there = |topic: &&TopicRestore| {
             image.topic(&topic.name).is_some_and(|own| own.partitions.len() >= topic.partitions)
         };
@@ -257,13 +298,16 @@ impl<W: World> Tier<W> {
                 .propose(Change::Inherit { object_next: 0, producer_id_next: ProducerId(0), garbage })
                 .await?;
         }
-        for (place, gap) in plan.gaps.iter().filter(|_| plan.consent.accept_loss) {
-            self.give_up(*place, gap.clone()).await?;
+        let give_up = async |(place, gap): &(Place, Range<Offset>)| {
+            self.with_retries(async || self.give_up(*place, gap.clone()).await).await
+        };
+        for some in plan.gaps.chunks(REQUESTS_MAX).filter(|_| plan.consent.accept_loss) {
+            try_join_all(some.iter().map(give_up)).await?;
         }
         let claim =
             Claim { generation: plan.generation, heartbeat: None, cluster: image.cluster_id.to_string() };
-        self.sign(&claim).await?;
-        self.beat(&self.own_claim().await?).await
+        self.with_retries(async || self.sign(&claim).await).await?;
+        self.with_retries(async || self.beat(&self.own_claim().await?).await).await
     }
 }
 

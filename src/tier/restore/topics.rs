@@ -4,21 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_util::future::try_join_all;
 use highwater_metadata::image::{Image, PartitionState, Topic};
 use highwater_metadata::tiers::{Folder, Garbage, Shelf, Span};
 use highwater_metadata::topic_config::{REMOTE, is_tiered};
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
 
-use super::{Restore, TopicRestore};
+use super::{REQUESTS_MAX, Restore, TopicRestore};
 use crate::chain::{GAPS_FROM, chain, gap, is_gap};
 use crate::format::{Label, TOPICS, folder_name, object_name};
-use crate::objects::{FOOTERS_MAX, Inventory, inventories, is_listed};
-use crate::spans::Walk;
+use crate::objects::{Inventory, inventories, is_listed};
+use crate::spans::Place;
 use crate::{Fault, Hole, Tier, World};
 
 const EPOCHS_SKIPPED: u32 = 1000;
 /// No topic has more partitions, whatever an object says.
 const PARTITIONS_MAX: u32 = 1 << 20;
+/// So many lost spans are checked at once. Each may download patches, in runs of an eighth of the cache.
+const CHECKS_MAX: usize = 8;
 
 /// What the objects after the manifest say of a topic.
 #[derive(Default)]
@@ -31,8 +34,8 @@ struct Later {
 
 impl<W: World> Tier<W> {
     pub(super) async fn plan_topics(self: &Rc<Self>, plan: &mut Restore) -> Result<(), Fault> {
-        let (mut folders, tiers) =
-            (inventories(self.world.list_dated(TOPICS, None).await?), plan.image.tiers.clone());
+        let listed = self.with_retries(async || self.world.list_dated(TOPICS, None).await).await?;
+        let (mut folders, tiers) = (inventories(listed), plan.image.tiers.clone());
         let ids = BTreeMap::from_iter(tiers.shelves.iter().map(|(id, shelf)| (shelf.folder, *id)));
         ids.keys().for_each(|folder| _ = folders.entry(*folder).or_default());
         // Of two topics with one name, the later gets it.
@@ -102,8 +105,11 @@ impl<W: World> Tier<W> {
         let is_garbage = |at: &u64| tiers.garbage.contains_key(&Garbage::Object(folder, *at));
         let objects =
             inventory.range(..GAPS_FROM).filter(|(at, _)| (!is_known || is_later(at)) && !is_garbage(at));
-        for some in Vec::from_iter(objects).chunks(FOOTERS_MAX) {
-            for ((object, _), footer) in some.iter().zip(self.footers(some).await?) {
+        for some in Vec::from_iter(objects).chunks(REQUESTS_MAX) {
+            let footers = some
+                .iter()
+                .map(|&(&object, entry)| self.with_retries(async move || self.contents(object, entry).await));
+            for ((object, _), footer) in some.iter().zip(try_join_all(footers).await?) {
                 if footer.parts.is_empty() {
                     plan.lose(format!(
                         "records at unknown offsets: {}",
@@ -132,15 +138,37 @@ impl<W: World> Tier<W> {
         shelf: &Shelf,
         inventory: &Inventory,
     ) -> Result<(), Fault> {
+        let start = |place: &Place| shelf.histories[&place.index].start;
+        let (mut ahead, mut unlisted) = (Vec::new(), Vec::new());
         for (&index, history) in &shelf.histories {
-            let mut walk = Walk::new(shelf.folder, index, history);
-            while let Some(place) = walk.next(self, |span| span.end > history.start).await? {
-                if place.span.level == 0 && !is_listed(inventory, &place.span) {
-                    let (holes, cause) = self.holes(place, history.start).await?;
-                    for hole in holes {
-                        plan.lose(Hole::new(topic, place, &hole, &cause).to_string());
-                        plan.gaps.push((place, hole));
-                    }
+            ahead.extend(history.spans.iter().map(|&span| Place { folder: shelf.folder, index, span }));
+        }
+        while !ahead.is_empty() {
+            let mut pages = Vec::new();
+            while pages.len() < REQUESTS_MAX
+                && let Some(place) = ahead.pop()
+            {
+                match place.span.level {
+                    _ if place.span.end <= start(&place) => {}
+                    0 if is_listed(inventory, &place.span) => {}
+                    0 => unlisted.push(place),
+                    _ => pages.push(place),
+                }
+            }
+            let reads = pages.iter().map(|&page| self.with_retries(async move || self.page(page).await));
+            for (page, spans) in pages.iter().zip(try_join_all(reads).await?) {
+                ahead.extend(spans.into_iter().map(|span| Place { span, ..*page }));
+            }
+        }
+        unlisted.sort_by_key(Place::key);
+        for some in unlisted.chunks(CHECKS_MAX) {
+            let checks = some
+                .iter()
+                .map(|&place| self.with_retries(async move || self.holes(place, start(&place)).await));
+            for (&place, (holes, cause)) in some.iter().zip(try_join_all(checks).await?) {
+                for hole in holes {
+                    plan.lose(Hole::new(topic, place, &hole, &cause).to_string());
+                    plan.gaps.push((place, hole));
                 }
             }
         }

@@ -20,6 +20,7 @@ use highwater_shards::mail::tier::Job;
 
 use self::cluster::NODES;
 use self::driver::{Driver, SECOND, read};
+use crate::World as _;
 use crate::format::TOPICS;
 
 const BYTES: (&str, &str) = ("retention.bytes", "20000");
@@ -189,6 +190,8 @@ fn a_restore_has_the_objects_that_no_manifest_names_and_the_offsets_of_groups() 
     assert!(saved.tiered(partition).unwrap().end < driver.history(partition).start);
     let plan = driver.restore();
     assert!(Vec::from_iter(plan.offsets["g"].values()).eq(&[&end.0]));
+    let beyond = format!("t/0, offsets {end} to {}: a group had read them", (1_u64 << 40) - 1);
+    assert!(plan.missing.iter().any(|what| what.starts_with(&beyond)), "{:?}", plan.missing);
     driver.run(5 * SECOND, 100);
     driver.finish();
 }
@@ -238,6 +241,32 @@ fn a_long_history_keeps_the_metadata_small_and_is_read_with_few_requests() {
     driver.ask(NODES[0], partition, Job::Delete { before: Offset(history.end().0 - 9) });
     driver.finish();
     assert!(driver.history(partition).spans.len() < 10);
+}
+
+#[test]
+fn a_restore_reads_pages_side_by_side_and_outlasts_a_short_outage() {
+    let mut old = Driver::with(1, SECOND, 64);
+    old.create("t", 1, &[]);
+    old.run(200 * SECOND, 100);
+    old.run(20 * SECOND, 0);
+    old.heir("second").block_on(async |tier| {
+        let began = tier.world.now();
+        let whole = tier.plan_restore().await.unwrap();
+        // A request takes 12 ms.
+        let one_by_one = SECOND / 1000 * 12 * tier.status().restore_lookups as u32;
+        assert!(tier.world.now() < began + one_by_one, "{one_by_one:?}");
+        tier.cache.take();
+        let outage = async {
+            while tier.status().restore_lookups < 2 {
+                tier.world.sleep(SECOND / 1000).await;
+            }
+            tier.world.0.cluster().is_bucket_away = true;
+            tier.world.sleep(2 * SECOND).await;
+            tier.world.0.cluster().is_bucket_away = false;
+        };
+        let plan = futures_util::future::join(tier.plan_restore(), outage).await.0.unwrap();
+        assert!(plan.missing.is_empty() && plan.topics[0].offsets == whole.topics[0].offsets);
+    });
 }
 
 #[test]

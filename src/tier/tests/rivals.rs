@@ -98,6 +98,19 @@ fn a_topic_that_was_deleted_after_a_first_attempt_is_safe_after_the_second() {
 }
 
 #[test]
+fn a_topic_that_a_client_creates_during_a_restore_does_not_pass_for_the_restored_one() {
+    let mut heir = loaded(&[], 5).0.heir("second");
+    let plan = heir.block_on(async |tier| tier.plan_restore().await).unwrap();
+    heir.create("t", 1, &[]);
+    let refusal = heir.block_on(async move |tier| {
+        tier.await_topics(&plan).await.unwrap();
+        tier.take_over(&plan).await.unwrap_err()
+    });
+    assert!(refusal.to_string().contains("a topic 't' of its own"), "{refusal}");
+    assert_eq!(heir.sim.cluster().bucket.names("second"), [""; 0]);
+}
+
+#[test]
 fn a_deleted_topic_can_be_restored_within_the_delay() {
     let (mut old, partition) = loaded(&[], 12);
     old.run(3 * SECOND, 0);

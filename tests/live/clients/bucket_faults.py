@@ -6,6 +6,7 @@ import contextlib
 import json
 import shutil
 import subprocess
+import threading
 
 from bucket_case import KEPT, OFF_DISK, Case, main, numbers_in
 from confluent_kafka import KafkaError, TopicPartition
@@ -59,7 +60,7 @@ def manifests(case: Case) -> None:
     """The newest manifest is damaged, and then only the records are left."""
     old, s3 = case.found("old"), case.s3
     old.fill(range(300), KEPT)
-    case.await_rounds(old, 6)
+    old.until("several manifests", lambda: len(s3.names("manifest")) > 1)
     old.close()
     s3.objects[s3.names("manifest")[-1]] = b"damaged"
     new = case.found("new")
@@ -75,16 +76,19 @@ def manifests(case: Case) -> None:
 def hole(case: Case) -> None:
     """The object is lost that also lists sixteen others."""
     old, s3 = case.found("old"), case.s3
-    old.fill(range(4200))
-    old.fill(range(4200, 4500))
-    is_page = b"WH\x21\0\x01\0"
-    lost = numbers_in(s3.objects.pop(next(name for name in s3.names() if is_page in s3.objects[name])))
+    page_header, end = b"WH\x21\0\x01\0", 3000
+    old.fill(range(end))
+    while not (found := [name for name in s3.names()[:-1] if page_header in s3.objects[name] and numbers_in(s3.objects[name])]):
+        assert end < 30_000, "no object lists others"
+        old.fill(range(end, end + 750))
+        end += 750
+    lost = numbers_in(s3.objects.pop(found[0]))
     assert old.numbers(KafkaError.INVALID_MSG) == list(range(min(lost)))
     status, _, said = old.run("bucket", "verify")
     assert status == DAMAGED and f"lost: t/0, offsets {min(lost)} to {max(lost)}" in said, said
     old.until("the metric", lambda: old.metric(1, "bucket_holes") == 1)
     old.command("bucket", "accept-loss", "t:0", "--offset", min(lost), "--yes")
-    assert old.numbers() == sorted(set(range(4500)) - lost)
+    assert old.numbers() == sorted(set(range(end)) - lost)
     old.attempt("bucket", "verify")
 
 
@@ -237,6 +241,29 @@ def undo(case: Case) -> None:
     assert new.numbers() == list(range(300))
 
 
+def long_restore(case: Case) -> None:
+    """The bucket takes longer than any one request of the command may."""
+    old, may_answer = case.found("old"), threading.Event()
+    old.fill(range(300), KEPT)
+    old.until("a manifest", lambda: case.s3.names("manifest"))
+    old.close()
+    new = case.found("new")
+
+    def hold(request: Request) -> None:
+        if request.name.startswith("topics"):
+            may_answer.wait()
+
+    case.s3.refuse = hold
+    words = ["restore", "bucket", "--yes", "--force", "--timeout=5", f"--admin=127.0.0.1:{new.nodes[1].admin}"]
+    with subprocess.Popen([new.binary, *words], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as command:
+        # A line of progress comes every three seconds.
+        first = command.stderr.readline() + command.stderr.readline()
+        may_answer.set()
+        said = first + command.stderr.read()
+    assert "reading the bucket" in first and command.returncode == 0, said
+    assert new.numbers() == list(range(300))
+
+
 def each_object(case: Case) -> None:
     """Each object in turn is removed, and damaged. A new cluster gets all other records."""
     old, s3 = case.found("old"), case.s3
@@ -289,4 +316,4 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--from", dest="before", help="the program of an earlier release, for the cases that need one")
     usual = [gap, restored_node, manifests, hole, claims, credentials, other_stores, secrets]
-    main(parser, usual, [survivor, replay, replay_1, replay_200, replay_release, undo, each_object, release])
+    main(parser, usual, [survivor, replay, replay_1, replay_200, replay_release, undo, long_restore, each_object, release])

@@ -25,6 +25,8 @@ class MockS3(http.server.ThreadingHTTPServer):
         self.deleted: list[str] = []
         # The session token, the verb and the name of each request.
         self.requests: list[tuple[str, str, str]] = []
+        # No write fails twice, so that a client's retries always suffice.
+        self.failed: set[tuple[str, ...]] = set()
         self.refuse: Callable[[Request], Refusal] = lambda _: None
         self.home, self.lock, self.is_erratic, self.served_bytes = home, threading.Lock(), False, 0
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -94,7 +96,8 @@ class Request(http.server.BaseHTTPRequestHandler):
     def write(self) -> None:
         names = [] if self.verb == "PUT" else re.findall("<Key>(.*?)</Key>", self.body.decode())
         put = (self.name, self.body, self.headers["If-None-Match"] == "*")
-        if self.server.is_erratic and random.random() < 0.2:
+        if self.server.is_erratic and (self.name, *names) not in self.server.failed and random.random() < 0.3:
+            self.server.failed.add((self.name, *names))
             # It takes effect before or after the client's next attempt.
             threading.Timer(random.uniform(0, 0.3), lambda: self.server.delete(names) if names else self.server.put(*put)).start()
             self.fail(500, "InternalError")
