@@ -119,7 +119,7 @@ def claims(case: Case) -> None:
 
 
 def survivor(case: Case) -> None:
-    """Three nodes repair the bucket, and then one outlives the others."""
+    """One of three nodes comes back alone, and so coordinates no group. Later all three repair the bucket."""
     old, s3 = case.found("old", 3), case.s3
     old.create("t", [[2, 3]], KEPT)
     old.fill(range(300), KEPT)
@@ -130,8 +130,9 @@ def survivor(case: Case) -> None:
     new.until("the offsets", lambda: new.answer("restore", "bucket")["groups"] == 9)
     old.command("group", "delete", "g8")
     new.until("the deletion", lambda: new.answer("restore", "bucket")["groups"] == 8)
-    old.kill(2, 3)
-    case.await_rounds(new, 50)
+    old.kill(1, 2, 3)
+    old.start(1)
+    case.await_rounds(old, 30)
     assert (groups := new.answer("restore", "bucket")["groups"]) == 8, f"{groups} of 8 groups are left"
     old.start(2, 3)
     old.settle()
@@ -315,5 +316,5 @@ def release(case: Case) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--from", dest="before", help="the program of an earlier release, for the cases that need one")
-    usual = [gap, restored_node, manifests, hole, claims, credentials, other_stores, secrets]
-    main(parser, usual, [survivor, replay, replay_1, replay_200, replay_release, undo, long_restore, each_object, release])
+    usual = [gap, restored_node, manifests, claims, credentials, other_stores, secrets]
+    main(parser, usual, [hole, survivor, replay, replay_1, replay_200, replay_release, undo, long_restore, each_object, release])

@@ -139,10 +139,10 @@ def locked(case: Case) -> None:
     """MinIO with versions and Object Lock, behind a private CA."""
     port, certs, ca = free_ports(1)[0], case.home / "certs", case.home / "ca.crt"
     certs.mkdir()
+    extensions = "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
     for words in (
         "-subj /CN=ca -keyout ca.key -out ca.crt",
-        "-subj /CN=s3 -keyout certs/private.key -out certs/public.crt -CA ca.crt -CAkey ca.key"
-        " -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE",
+        f"-subj /CN=s3 -keyout certs/private.key -out certs/public.crt -CA ca.crt -CAkey ca.key {extensions}",
     ):
         subprocess.run(f"openssl req -x509 -newkey rsa:2048 -nodes {words}".split(), cwd=case.home, check=True, capture_output=True)
     variables = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_BROWSER": "off", "MINIO_UPDATE": "off", "MINIO_CI_CD": "on"}
