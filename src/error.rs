@@ -47,7 +47,7 @@ impl ExitStatus {
             Self::Unreachable => "no node answers at the bootstrap or admin address",
             Self::Storage => "the storage failed or is damaged; the message says what is safe and what to do",
             Self::Damaged => {
-                "`log inspect` or `log verify` found damage, a backup or the bucket is damaged, or records are set aside"
+                "a command found damage in the log, a backup or the bucket, or records are set aside"
             }
         }
     }
