@@ -2,11 +2,16 @@
 //!
 //! `SEEDS=FIRST..END cargo test -p highwater-tier` runs other seeds.
 
+mod bucket;
 mod checker;
 mod cluster;
 mod driver;
 mod executor;
+mod losses;
 mod outside;
+mod released;
+mod replays;
+mod rivals;
 
 use highwater_metadata::command::Command;
 use highwater_metadata::tiers::{Change, History, Part};
@@ -15,6 +20,7 @@ use highwater_shards::mail::tier::Job;
 
 use self::cluster::NODES;
 use self::driver::{Driver, SECOND, read};
+use crate::World as _;
 use crate::format::TOPICS;
 
 const BYTES: (&str, &str) = ("retention.bytes", "20000");
@@ -180,10 +186,12 @@ fn a_restore_has_the_objects_that_no_manifest_names_and_the_offsets_of_groups() 
         .offsets
         .insert("g".into(), [(("t".into(), 0), 1 << 40), (("gone".into(), 0), 1)].into());
     driver.run(30 * SECOND, 100);
-    let (end, saved) = (driver.history(partition).end(), driver.sim.cluster().manifest().unwrap());
+    let (end, saved) = (driver.history(partition).end(), driver.sim.cluster().manifests().next().unwrap());
     assert!(saved.tiered(partition).unwrap().end < driver.history(partition).start);
     let plan = driver.restore();
     assert!(Vec::from_iter(plan.offsets["g"].values()).eq(&[&end.0]));
+    let beyond = format!("t/0, offsets {end} to {}: a group had read them", (1_u64 << 40) - 1);
+    assert!(plan.missing.iter().any(|what| what.starts_with(&beyond)), "{:?}", plan.missing);
     driver.run(5 * SECOND, 100);
     driver.finish();
 }
@@ -194,7 +202,7 @@ fn a_restore_names_what_is_missing_and_a_second_cluster_writes_nothing() {
     driver.run(3 * SECOND, 0);
     let (lost, folder) =
         (driver.history(partition).spans[1], driver.sim.cluster().image.history(partition).unwrap().0);
-    driver.sim.cluster().objects.remove(&crate::format::object_name(folder, lost.extent.object));
+    driver.sim.cluster().bucket.remove(&crate::format::object_name(folder, lost.extent.object));
     driver.ask(NODES[0], partition, read(lost.base, 1));
     driver.sim.executor.run(SECOND / 10);
     assert!(
@@ -203,14 +211,14 @@ fn a_restore_names_what_is_missing_and_a_second_cluster_writes_nothing() {
             .starts_with(&format!("t/0 cannot be read at offset {}: the bucket has no", lost.base))
     );
     driver.found("second");
-    let before = driver.sim.cluster().objects.clone();
+    let before = driver.sim.cluster().bucket.objects.clone();
     let plan = driver.block_on(async |tier| tier.plan_restore().await).unwrap();
     assert!(plan.may_live && plan.missing.len() == 1);
     assert!(plan.missing[0].starts_with(&format!("t/0, offsets {} to {}", lost.base, lost.end.0 - 1)));
     driver.create("other", 1, &[]);
     driver.run(10 * SECOND, 100);
     assert!(driver.problem().starts_with("the prefix belongs to cluster \"first\""));
-    assert!(driver.sim.cluster().objects == before);
+    assert!(driver.sim.cluster().bucket.objects == before);
 }
 
 #[test]
@@ -236,12 +244,40 @@ fn a_long_history_keeps_the_metadata_small_and_is_read_with_few_requests() {
 }
 
 #[test]
+fn a_restore_reads_pages_side_by_side_and_outlasts_a_short_outage() {
+    let mut old = Driver::with(1, SECOND, 64);
+    old.create("t", 1, &[]);
+    old.run(200 * SECOND, 100);
+    old.run(20 * SECOND, 0);
+    old.heir("second").block_on(async |tier| {
+        let began = tier.world.now();
+        let whole = tier.plan_restore().await.unwrap();
+        // A request takes 12 ms.
+        let one_by_one = SECOND / 1000 * 12 * tier.status().restore_lookups as u32;
+        assert!(tier.world.now() < began + one_by_one, "{one_by_one:?}");
+        tier.cache.take();
+        let outage = async {
+            while tier.status().restore_lookups < 2 {
+                tier.world.sleep(SECOND / 1000).await;
+            }
+            tier.world.0.cluster().is_bucket_away = true;
+            tier.world.sleep(2 * SECOND).await;
+            tier.world.0.cluster().is_bucket_away = false;
+        };
+        let plan = futures_util::future::join(tier.plan_restore(), outage).await.0.unwrap();
+        assert!(plan.missing.is_empty() && plan.topics[0].offsets == whole.topics[0].offsets);
+    });
+}
+
+#[test]
 fn many_quiet_partitions_and_topics_make_few_requests() {
     for (topics, partitions) in [(1, 600), (600, 1)] {
         let mut driver = Driver::with(1, 20 * SECOND, 16 << 20);
+        driver.run(3 * SECOND, 0);
+        driver.sim.cluster().requests = 0;
         (0..topics).for_each(|number| _ = driver.create(&format!("t{number}"), partitions, &[]));
         driver.run(45 * SECOND, 2);
         let cluster = driver.sim.cluster();
-        assert!(cluster.requests < 45 * 3 && cluster.image.tiers.object_next > 3, "{}", cluster.requests);
+        assert!(cluster.requests < 45 * 3 && cluster.bucket.names(TOPICS).len() > 3, "{}", cluster.requests);
     }
 }
