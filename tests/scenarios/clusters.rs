@@ -153,7 +153,6 @@ fn the_seeds_that_found_bugs_in_repairs_pass() {
         (FORGETTING_FROM + 540_000_012, "a new leader with a full disk committed a part of a batch"),
         (FORGETTING_FROM + 540_000_087, "a repair kept an aborted batch of an earlier file"),
         (FORGETTING_FROM + 550_000_096, "a log that started anew took a lost batch's retry for a duplicate"),
-        (FORGETTING_FROM + 570_000_071, "a log that became whole while it subscribed stayed out of the ISR"),
     ] {
         assert_eq!(cluster::run(seed, false).violation, None, "{bug}");
     }

@@ -285,3 +285,24 @@ fn a_replica_that_crashes_as_the_only_one_right_after_its_recopying_loses_nothin
     world.accept_loss();
     world.assert_table(&["a=kept", "p=committed"]);
 }
+
+#[test]
+fn a_log_that_becomes_whole_while_it_subscribes_enters_the_isr() {
+    let mut world = World::new(Kept::Journal, 30);
+    world.crash(&[B]);
+    world.harm_journal(B, &numbered(15), Harm::Record);
+    world.held.insert((A, B));
+    world.start_up(&[B]);
+    world.held.clear();
+    marks::take().for_each(drop);
+    assert!(world.pass_until(SECOND, |_| marks::take().any(|branch| branch == Branch::RepairDone)));
+    assert!(world.replica(B, 0).derived_end().is_some());
+
+    world.held.insert((A, B));
+    world.lead(A);
+    world.pass(SECOND / 2);
+    assert!(world.replica(B, 0).derived_end().is_none());
+    world.held.clear();
+    world.pass(2 * SECOND);
+    assert!(world.state.isr.contains(&B));
+}
