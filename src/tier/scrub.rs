@@ -246,7 +246,10 @@ impl<W: World> Tier<W> {
     pub(crate) async fn scrub(self: &Rc<Self>) {
         let rounds = async |is_deep: bool| {
             let mut rest = LISTING_INTERVALS;
-            while !is_deep || self.safeguards.scrub_bytes_per_second > 0 {
+            if is_deep && self.safeguards.scrub_bytes_per_second == 0 {
+                return;
+            }
+            loop {
                 self.world.sleep(self.settings.interval * rest).await;
                 let result = self.scrub_once(is_deep).await;
                 rest = if is_deep && result == Ok(true) { ROUND_INTERVALS } else { LISTING_INTERVALS };
