@@ -27,6 +27,8 @@ const READ_WAIT: Duration = Duration::from_secs(1);
 const OTHER_WAIT: Duration = Duration::from_secs(10);
 /// The most requests that are sent ahead of a reader.
 const AHEAD_RUNS: u64 = 6;
+/// The most bytes in one of them. Nobody waits for it yet, and a store spends less on few large requests.
+const AHEAD_RUN_BYTES_MAX: u64 = 16 << 20;
 /// A smaller answer is copied, so that it does not keep a whole download in memory while it waits for its client.
 const COPIED_BYTES_MAX: usize = 256 * 1024;
 
@@ -225,7 +227,8 @@ impl<W: World> Tier<W> {
 
     async fn read_ahead(self: &Rc<Self>, partition: PartitionId, mut from: Offset) -> Option<()> {
         let share = self.settings.cache_bytes / 2 / self.readers.borrow().count();
-        let (run_bytes, mut left) = ((share / 2).min(RUN_BYTES_MAX), share.min(AHEAD_RUNS * RUN_BYTES_MAX));
+        let run_bytes = (share / 2).min(RUN_BYTES_MAX).max((share / 4).min(AHEAD_RUN_BYTES_MAX));
+        let mut left = share.min(AHEAD_RUNS * run_bytes);
         for _ in 0..AHEAD_RUNS {
             let source = self.seek(partition, from, |_| true).await.ok()??.0.original();
             let index: Index = self.decoded(INDEX, &source).await.ok()?;
