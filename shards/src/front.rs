@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::handoff::Packed;
 use crate::ids::{ConnId, NodeId, PartitionId, ShardId, TopicId};
-use crate::mail::{Answer, Op, PartitionError, ReplyTo, Token};
+use crate::mail::{Answer, Op, ReplyTo, Token};
 use crate::stats::{FrontStats, LoginStats};
 use crate::tier::Tiered;
 use crate::time::Instant;
@@ -176,25 +176,6 @@ pub trait Front: Sized + 'static {
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId) {}
 
-    /// Whether the protocol is still passing on its state of the partition that has moved. The next move waits for that.
-    #[doc(hidden)]
-    fn is_handing_over(&self) -> bool {
-        false
-    }
-
-    /// Handles an [`Op::Call`] in the session of [`Self::has_inside`], which answers once with [`Act::Answer`].
-    #[doc(hidden)]
-    fn on_call(
-        &mut self,
-        cx: &mut Cx<'_, Self>,
-        _: &mut Self::Session,
-        from: ReplyTo,
-        _: PartitionId,
-        _: Bytes,
-    ) {
-        cx.acts.push(Act::Answer { to: from, answer: Answer::Called(Err(PartitionError::NotOwned)) });
-    }
-
     /// Whether sessions of this listener send without being asked. Pausing a client's requests does not bound what it
     /// leaves unread then, so it is disconnected when that becomes too much.
     #[doc(hidden)]
@@ -225,18 +206,6 @@ pub trait Front: Sized + 'static {
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn local_shard(view: &Self::View, partition: PartitionId) -> Option<ShardId> {
         None
-    }
-
-    /// Returns what of a partition is in a bucket, or `None` if its topic is not tiered.
-    #[doc(hidden)]
-    fn tiered(_: &Self::View, _: PartitionId) -> Option<Tiered> {
-        None
-    }
-
-    /// Returns the partitions for which [`Self::tiered`] has changed without a new assignment.
-    #[doc(hidden)]
-    fn histories_changed(_old: &Self::View, _new: &Self::View) -> Vec<PartitionId> {
-        Vec::new()
     }
 
     /// Returns how far the timestamps of produced records may be ahead of this node's clock, in ms. Records beyond that
@@ -307,6 +276,27 @@ pub trait Front: Sized + 'static {
 
     /// Returns this shard's cumulative login counters.
     fn logins(&self) -> Vec<LoginStats> {
+        Vec::new()
+    }
+
+    // The shard calls none of the following. They remain so that programs of earlier releases compile.
+
+    #[doc(hidden)]
+    fn is_handing_over(&self) -> bool {
+        false
+    }
+
+    #[doc(hidden)]
+    fn on_call(&mut self, _: &mut Cx<'_, Self>, _: &mut Self::Session, _: ReplyTo, _: PartitionId, _: Bytes) {
+    }
+
+    #[doc(hidden)]
+    fn tiered(_: &Self::View, _: PartitionId) -> Option<Tiered> {
+        None
+    }
+
+    #[doc(hidden)]
+    fn histories_changed(_old: &Self::View, _new: &Self::View) -> Vec<PartitionId> {
         Vec::new()
     }
 }

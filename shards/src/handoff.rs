@@ -151,6 +151,8 @@ pub enum Mail {
     Passed(Handoff),
     /// A client's socket and session, from one driver to another.
     Connection(Arc<dyn Any + Send + Sync>),
+    /// What the old shard's host has kept of the replica.
+    Guests(Arc<dyn Any + Send + Sync>),
 }
 
 /// A session in the form in which it changes shards.

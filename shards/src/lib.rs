@@ -8,7 +8,8 @@
 //!   [`transaction`], `marks`, `repair`, and [`stream`] (the replication protocol between shards of different nodes)
 //! - Layer 1, pure: [`partition`] (one replica's role, offsets, fencing, producers and waiting requests) and
 //!   [`log`] (journal, segments and recovery, which return disk operations instead of performing them)
-//! - Layer 2, pure: [`front`] (the interface that a client protocol implements) and
+//! - Layer 2, pure: [`front`] (the interface that a client protocol implements), `host` (that of services, queues and
+//!   residents) and
 //!   [`shard`] (the state machine of one core)
 //! - Layer 3, I/O drivers: `reactor` (threads, mailboxes, io_uring), behind the feature `uring`
 
@@ -19,6 +20,8 @@ pub mod frame;
 pub mod front;
 #[doc(hidden)]
 pub mod handoff;
+#[doc(hidden)]
+pub mod host;
 pub mod ids;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod log;

@@ -2,7 +2,15 @@
 //!
 //! A partition's *history* is the part of it that is in the bucket. The metadata says how far that reaches.
 
-use crate::ids::{LeaderEpoch, Offset};
+use crate::ids::{LeaderEpoch, Offset, PartitionId};
+
+/// Tells a shard of the histories in its metadata `V`. The rest of its interface to the bucket is [`crate::mail::tier`].
+pub struct Histories<V> {
+    /// Returns `None` if the topic is not tiered.
+    pub of: fn(&V, PartitionId) -> Option<Tiered>,
+    /// Returns the partitions whose histories differ between an old view and a new one.
+    pub changed: fn(&V, &V) -> Vec<PartitionId>,
+}
 
 /// The history of a partition whose topic is tiered. All records before `end` are committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_host::NO_SERVICE;
 use highwater_services::wire::Response;
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex};
 use highwater_shards::mail::{
@@ -14,7 +15,7 @@ use highwater_shards::mail::{
 use highwater_shards::reactor::outside::Answers;
 use tokio::sync::mpsc;
 
-use super::site::{NO_SERVICE, Site};
+use super::site::Site;
 use crate::client::ANSWER_GRACE;
 use crate::client::line::Line;
 use crate::kafka::api::Call;

@@ -29,6 +29,7 @@ mod elsewhere;
 mod events;
 mod gathering;
 mod group;
+mod host;
 mod inbox;
 mod producer;
 mod protocol;
@@ -81,7 +82,7 @@ use crate::error::{ExitStatus, Failure};
 use crate::handle::{block_on, block_on_for};
 use crate::metadata::request::{Reply, Request, TopicRef};
 use crate::metadata::topic_config::partition_config;
-use crate::runtime::boot::{Addresses, Node, boot_with, plan_cores};
+use crate::runtime::boot::{Addresses, Node, boot_extended, plan_cores};
 use crate::runtime::{Command, NodeError, Snapshot, ask};
 
 /// Builds a node's configuration. It starts from the defaults and overrides individual keys.
@@ -202,10 +203,8 @@ impl Engine {
         }
         let (plan, claims) = plan_cores(loaded)?;
         tracing::info!(%plan, "starting");
-        let (mut protocols, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len())?;
-        let desks = queue::Desks::new(&loaded.config, plan.shards.len());
-        protocols.push(desks.protocol());
-        let node = boot_with(&loaded.config, &plan, &protocols, on_cores.executors.clone())?;
+        let (extensions, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len())?;
+        let node = boot_extended(&loaded.config, &plan, &extensions, on_cores.executors.clone())?;
         let client = Client { commands: node.commands.clone() };
         let site = Site {
             node: loaded.config.cluster.node_id,
@@ -218,8 +217,7 @@ impl Engine {
             far: None,
         };
         let site = Arc::new(site);
-        desks.start(&site, &loaded.config);
-        let services = on_cores.start(hosts.as_ref(), &site, &node, &loaded.config);
+        let services = on_cores.start(&hosts, &site, &node, &loaded.config);
         Ok(Self {
             site,
             services,

@@ -18,15 +18,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use highwater_host::HostMail;
 use highwater_services::wire::{Request as ServiceRequest, Response};
 use highwater_shards::front::{Certified, CloseReason, Cx, Front};
 use highwater_shards::ids::PartitionIndex;
 use highwater_shards::mail::{Answer, Op, ReplyTo, Token};
 use tokio::sync::oneshot;
 
+use super::host::Hosts;
 use super::resident::Waiting;
 use super::roads::run_once;
-use super::service::host::{Hosts, Mail};
 use super::service::{Key, Service, ServiceHandle};
 use super::site::Site;
 use super::{Calls, ConsumerBuilder, ProducerBuilder, Resident};
@@ -264,7 +265,7 @@ impl Wake for Bell {
 
     fn wake_by_ref(self: &Arc<Self>) {
         if !self.is_rung.swap(true, Ordering::SeqCst) {
-            self.hosts.post(self.session.shard, Mail::Wake(self.session));
+            self.hosts.post(self.session.shard, HostMail::WakeSession(self.session));
         }
     }
 }
@@ -344,7 +345,7 @@ impl<P: Protocol> Front for Executor<P> {
 
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Option<Running> {
         let hosts = Arc::clone(&self.core.around.hosts);
-        let Some((site, _)) = hosts.node.get() else {
+        let Some(site) = hosts.site() else {
             cx.close(CloseReason::Stopping);
             return None;
         };

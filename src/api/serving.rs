@@ -3,31 +3,30 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use crossbeam_queue::SegQueue;
+use highwater_host::{Guest, Queues, Services, ShardHost};
 use highwater_services::service::Program;
 use highwater_shards::front::Front;
 use highwater_shards::ids::ShardId;
 use highwater_shards::reactor::boot::Executors;
 #[cfg(feature = "glommio")]
 use highwater_shards::reactor::glommio::HostedShard;
-use highwater_shards::reactor::outside::Gate;
 use tokio::sync::watch;
 
+use super::host::Hosts;
 use super::protocol::{Executor, Surroundings};
 use super::resident::{self, Resident, Waiting};
-use super::service::host::{Host, Hosts};
 use super::service::{self, Service};
 use super::site::Site;
 use super::{Settings, Topic};
-use crate::config::{Config, Loaded};
+use crate::config::{Config, Loaded, Memory, Mode, memory_limit};
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{Error, ErrorKind};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::runtime::boot::Node;
-use crate::runtime::fronts::{Protocol, SERVICES_TOKEN};
+use crate::runtime::fronts::{Extensions, Protocol};
 
 /// A [`Config`] plus your application's extensions: custom protocols, per-core state and executors. Pass it to
 /// [`Engine::start`](super::Engine::start).
@@ -53,8 +52,8 @@ enum Listening {
     Tasks(Arc<dyn Fn(Surroundings) -> Protocol + Send + Sync>),
 }
 
-/// The protocols of all shards, the residents' queues, and what the hosts of services share.
-type Prepared = (Vec<Protocol>, Option<Waiting>, Option<Arc<Hosts>>);
+/// What runs on the shards, the residents' queues, and what the hosts share.
+type Prepared = (Extensions, Option<Waiting>, Arc<Hosts>);
 
 impl fmt::Debug for Serving {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -63,8 +62,9 @@ impl fmt::Debug for Serving {
 }
 
 /// Sets up the application's `Resident` objects, given the number of shards. Returns their request queues, and the
-/// protocol handler that runs them.
-type Prepare = Arc<dyn Fn(&Config, usize) -> std::io::Result<(Waiting, Protocol)> + Send + Sync>;
+/// function that makes them.
+type Prepare = Arc<dyn Fn(&Config, usize) -> std::io::Result<(Waiting, MakeGuest)> + Send + Sync>;
+type MakeGuest = Box<dyn Fn(ShardId) -> Box<dyn Guest> + Send + Sync>;
 
 impl Config {
     /// Serves a custom protocol at `address`, on the cores that own the partitions. `make` is called
@@ -297,8 +297,8 @@ impl Serving {
     pub fn resident<R: Resident>(mut self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Self {
         let make: Arc<dyn Fn(ShardId) -> R + Send + Sync> = Arc::new(make);
         let prepare = move |config: &Config, shards| {
-            let (waiting, host) = resident::prepare(Arc::clone(&make), config, shards)?;
-            Ok((Arc::new(waiting) as Waiting, Protocol::new(None, host)))
+            let (waiting, guest) = resident::prepare(Arc::clone(&make), config, shards)?;
+            Ok((Arc::new(waiting) as Waiting, Box::new(guest) as MakeGuest))
         };
         self.on_cores.resident = Some(Arc::new(prepare));
         self
@@ -314,8 +314,6 @@ impl Serving {
 }
 
 impl OnCores {
-    /// Returns the application's custom protocols, which every shard runs. If a `Resident` is configured, also returns
-    /// the residents' request queues, and adds the handler that runs the residents to the protocols.
     pub(super) fn prepare(&self, config: &Config, shards: usize) -> Result<Prepared, Failure> {
         let resident =
             self.resident.as_ref().map(|prepare| prepare(config, shards)).transpose().map_err(|error| {
@@ -324,17 +322,8 @@ impl OnCores {
                     format!("cannot start the thread that saves residents: {error}"),
                 )
             })?;
-        let (waiting, host) = resident.unzip();
-        let hosts = Arc::new(Hosts {
-            programs: self
-                .services
-                .iter()
-                .map(|(name, (_, program))| (name.clone(), Arc::clone(program)))
-                .collect(),
-            folder: config.storage.data_dir.clone(),
-            node: OnceLock::new(),
-            mail: std::iter::repeat_with(SegQueue::new).take(shards).collect(),
-        });
+        let (waiting, resident) = resident.unzip();
+        let hosts = Hosts::new(config.storage.data_dir.clone(), shards);
         let listening = self.protocols.iter().enumerate().map(|(index, protocol)| match protocol {
             Listening::Front(protocol) => protocol.clone(),
             Listening::Tasks(make) => {
@@ -343,33 +332,43 @@ impl OnCores {
                 make(Surroundings { hosts: Arc::clone(&hosts), security, resident: waiting.clone(), index })
             }
         });
-        let mut protocols: Vec<_> = listening.chain(host).collect();
-        let is_needed =
-            !self.services.is_empty() || self.protocols.iter().any(|of| matches!(of, Listening::Tasks(_)));
-        let hosts = is_needed.then_some(hosts);
-        protocols.extend(
-            hosts.clone().map(|hosts| {
-                Protocol::new(None, move |shard| Host::new(&hosts, shard)).hosting(SERVICES_TOKEN)
-            }),
+        let programs = BTreeMap::from_iter(
+            self.services.iter().map(|(name, (_, program))| (name.clone(), Arc::clone(program))),
         );
-        Ok((protocols, waiting, hosts))
+        let (node, shared) = (config.cluster.node_id, Arc::clone(&hosts));
+        let bytes_max = Memory::plan(config, memory_limit(), shards).of_queues();
+        let make_host = move |shard| {
+            let mut host = ShardHost::new(node, shard, shared.driver(shard), bytes_max);
+            host.add(Box::new(Services::new(programs.clone())));
+            host.add(Box::new(Queues::default()));
+            if let Some(make) = &resident {
+                host.add(make(shard));
+            }
+            host
+        };
+        let extensions = Extensions {
+            protocols: listening.collect(),
+            host: Some(Arc::new(make_host)),
+            has_resident: waiting.is_some(),
+        };
+        Ok((extensions, waiting, hosts))
     }
 
-    /// Lets services and protocols begin. Returns for each service whether its topics are there.
+    /// Lets hosts and protocols begin. Returns for each service whether its topics are there.
     pub(super) fn start(
         &self,
-        hosts: Option<&Arc<Hosts>>,
+        hosts: &Hosts,
         site: &Arc<Site>,
         node: &Node,
         config: &Config,
     ) -> BTreeMap<String, watch::Receiver<crate::Result<()>>> {
-        if let Some(hosts) = hosts {
-            // Threads that a pinned shard started would share its core.
+        // Threads that a pinned shard started would share its core.
+        if !self.services.is_empty() || self.protocols.iter().any(|of| matches!(of, Listening::Tasks(_))) {
             let _ = (site.alarm(), site.io());
-            let ports = node.addresses.protocols.iter().map(SocketAddr::port).collect();
-            hosts.node.get_or_init(|| (Arc::clone(site), ports));
-            site.gates.iter().for_each(Gate::knock);
+        } else if config.cluster.mode == Mode::Cluster {
+            site.io();
         }
+        hosts.start(site, node.addresses.protocols.iter().map(SocketAddr::port).collect());
         let create = |(name, (topic, _)): (&String, &(Topic, _))| {
             let (outcome, seen) =
                 watch::channel(Err(Error::new(ErrorKind::NotAvailable, "the node is not ready yet")));

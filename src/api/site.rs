@@ -22,8 +22,6 @@ use crate::metadata::request::{NewTopic, Reply, Request};
 use crate::metadata::topic_config::{TopicDefaults, partition_config};
 use crate::runtime::{Command, KafkaRoute, NodeClient, ask};
 
-pub(super) const NO_SERVICE: &str = "this topic does not belong to a service; give the service another name";
-
 /// The id under which an idempotent producer writes.
 pub(super) type Identity = (ProducerId, ProducerEpoch);
 

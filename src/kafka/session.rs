@@ -23,7 +23,6 @@ use highwater_shards::handoff::Packed;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::{FrontStats, LoginStats};
-use highwater_shards::tier::Tiered;
 use highwater_shards::time::Instant;
 
 use super::api::{ApiKey, Head, name_of};
@@ -152,14 +151,6 @@ impl Front for Kafka {
 
     fn local_shard(view: &Self::View, partition: PartitionId) -> Option<ShardId> {
         view.local_shard(partition)
-    }
-
-    fn tiered(view: &Self::View, partition: PartitionId) -> Option<Tiered> {
-        view.tiered(partition)
-    }
-
-    fn histories_changed(old: &Self::View, new: &Self::View) -> Vec<PartitionId> {
-        new.histories_changed_since(old)
     }
 
     fn timestamp_ahead_ms_max(&self, view: &Self::View, partition: PartitionId) -> i64 {

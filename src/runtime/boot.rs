@@ -40,7 +40,7 @@ use crate::error::{ExitStatus, Failure};
 use crate::metadata::command::RegisterNode;
 use crate::metadata::image::{self, Capabilities, Endpoint, Image};
 use crate::raft::{self, RaftConfig};
-use crate::runtime::fronts::Protocol;
+use crate::runtime::fronts::{Extensions, Protocol};
 use crate::store::Identity;
 
 /// Maximum number of protocols that an embedding program can add to a node.
@@ -137,7 +137,21 @@ pub fn boot_with(
     protocols: &[Protocol],
     executors: Option<Executors>,
 ) -> Result<Node, NodeError> {
-    let listening = protocols.iter().filter(|protocol| protocol.address.is_some()).count();
+    boot_extended(
+        config,
+        plan,
+        &Extensions { protocols: protocols.to_vec(), ..Extensions::default() },
+        executors,
+    )
+}
+
+pub(crate) fn boot_extended(
+    config: &Config,
+    plan: &CorePlan,
+    extensions: &Extensions,
+    executors: Option<Executors>,
+) -> Result<Node, NodeError> {
+    let listening = extensions.protocols.iter().filter(|protocol| protocol.address.is_some()).count();
     if listening > PROTOCOLS_MAX {
         let why = format!("a node serves at most {PROTOCOLS_MAX} protocols of the program, not {listening}");
         return Err(NodeError::Resources(why));
@@ -195,7 +209,7 @@ pub fn boot_with(
         Mode::Standalone => None,
         Mode::Cluster => Some(PeersSetup::listen(config)?),
     };
-    let setups = shard_setups(config, plan, &data_dir, (&image, &arrivals), protocols)?;
+    let setups = shard_setups(config, plan, &data_dir, (&image, &arrivals), extensions)?;
     let shards = start_with(&executors, io.backend(), setups)?.cancelled_on_drop();
     for (listener, tls) in certificates.news() {
         for link in &shards.links {

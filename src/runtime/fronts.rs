@@ -9,22 +9,33 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use highwater_host::ShardHost;
 use highwater_shards::front::{Act, Certified, ClientCertificate, Cx, Front, Throttles};
 use highwater_shards::handoff::Packed;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
-use highwater_shards::mail::{Answer, ReplyTo, Token};
+use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::{FrontStats, LoginStats};
-use highwater_shards::tier::Tiered;
 use highwater_shards::time::Instant;
 
 use crate::kafka::{Kafka, Session as KafkaSession};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 
-/// The hosts of residents, services and queues share the shard's in-process session. The two highest bits of a token
-/// say whose it is. The residents have the other two values.
-pub(crate) const SERVICES_TOKEN: u64 = 0b01 << 62;
-pub(crate) const QUEUES_TOKEN: u64 = 0b11 << 62;
+/// What a node's shards run beside their partitions and the Kafka protocol.
+#[derive(Default)]
+pub(crate) struct Extensions {
+    pub protocols: Vec<Protocol>,
+    /// Makes the host of services, queues and residents, on each shard's thread.
+    pub host: Option<Arc<dyn Fn(ShardId) -> ShardHost + Send + Sync>>,
+    pub has_resident: bool,
+}
+
+impl Extensions {
+    /// Whether none of the program's code may count on partitions staying on their cores.
+    pub fn are_movable(&self) -> bool {
+        !self.has_resident && self.protocols.iter().all(|protocol| protocol.is_movable)
+    }
+}
 
 /// A custom wire protocol that an application serves alongside Kafka when it uses Highwater as a library.
 #[derive(Clone)]
@@ -33,9 +44,7 @@ pub struct Protocol {
     pub address: Option<SocketAddr>,
     make: Arc<dyn Fn(ShardId) -> Box<dyn Own> + Send + Sync>,
     /// Whether it is known not to count on partitions staying on their cores.
-    pub(crate) is_movable: bool,
-    /// [`SERVICES_TOKEN`] or [`QUEUES_TOKEN`] for those hosts.
-    tokens: u64,
+    is_movable: bool,
 }
 
 impl fmt::Debug for Protocol {
@@ -52,15 +61,11 @@ impl Protocol {
         F: Front<View = Arc<Image>, Request = Request, Reply = Reply>,
     {
         let make = move |shard| Box::new(Held { front: make(shard), acts: Vec::new() }) as Box<dyn Own>;
-        Self { address, make: Arc::new(make), is_movable: false, tokens: 0 }
+        Self { address, make: Arc::new(make), is_movable: false }
     }
 
     pub(crate) fn movable(self) -> Self {
         Self { is_movable: true, ..self }
-    }
-
-    pub(crate) fn hosting(self, tokens: u64) -> Self {
-        Self { tokens, ..self.movable() }
     }
 }
 
@@ -71,18 +76,9 @@ trait Own {
     fn has_tls(&self) -> bool;
     fn pushes(&self) -> bool;
     fn on_certified(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, certified: &Certified);
-    fn on_call(
-        &mut self,
-        cx: &mut Cx<'_, Fronts>,
-        session: &mut dyn Any,
-        from: ReplyTo,
-        partition: PartitionId,
-        request: Bytes,
-    );
     fn on_view(&mut self, now: Instant, view: &Arc<Image>);
     fn on_lease(&mut self, until: Instant);
     fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId);
-    fn is_handing_over(&self) -> bool;
     fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any>;
     fn on_frame(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes);
     fn on_answer(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, answer: Answer);
@@ -120,19 +116,6 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
         call(cx, &mut self.acts, |cx| self.front.on_certified(cx, session_of::<F>(session), certified));
     }
 
-    fn on_call(
-        &mut self,
-        cx: &mut Cx<'_, Fronts>,
-        session: &mut dyn Any,
-        from: ReplyTo,
-        partition: PartitionId,
-        request: Bytes,
-    ) {
-        call(cx, &mut self.acts, |cx| {
-            self.front.on_call(cx, session_of::<F>(session), from, partition, request)
-        });
-    }
-
     fn on_view(&mut self, now: Instant, view: &Arc<Image>) {
         self.front.on_view(now, view);
     }
@@ -143,10 +126,6 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
 
     fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId) {
         self.front.on_moved(partition, from, to);
-    }
-
-    fn is_handing_over(&self) -> bool {
-        self.front.is_handing_over()
     }
 
     fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any> {
@@ -180,94 +159,6 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
     fn in_flight(&self, session: &dyn Any) -> usize {
         self.front
             .in_flight(session.downcast_ref().expect("a session goes back to the protocol that opened it"))
-    }
-}
-
-/// Several hosts in one session, and which of them has which tokens.
-struct Hosts(Vec<Box<dyn Own>>, Vec<u64>);
-
-impl Hosts {
-    /// Falls back on the first host, which is that of the residents if there are any.
-    fn owner(&mut self, token: Token) -> &mut dyn Own {
-        let at = self.1.iter().position(|tokens| *tokens == token.0 & QUEUES_TOKEN);
-        &mut *self.0[at.unwrap_or(0)]
-    }
-}
-
-// All hosts have the session `()`.
-impl Own for Hosts {
-    fn is_raw(&self) -> bool {
-        false
-    }
-
-    fn has_tls(&self) -> bool {
-        false
-    }
-
-    fn pushes(&self) -> bool {
-        false
-    }
-
-    fn on_certified(&mut self, _: &mut Cx<'_, Fronts>, _: &mut dyn Any, _: &Certified) {}
-
-    fn on_call(
-        &mut self,
-        cx: &mut Cx<'_, Fronts>,
-        session: &mut dyn Any,
-        from: ReplyTo,
-        partition: PartitionId,
-        request: Bytes,
-    ) {
-        let tokens =
-            if highwater_queues::wire::Call::is_one(&request) { QUEUES_TOKEN } else { SERVICES_TOKEN };
-        self.owner(Token(tokens)).on_call(cx, session, from, partition, request);
-    }
-
-    fn on_view(&mut self, now: Instant, view: &Arc<Image>) {
-        self.0.iter_mut().for_each(|own| own.on_view(now, view));
-    }
-
-    fn on_lease(&mut self, until: Instant) {
-        self.0.iter_mut().for_each(|own| own.on_lease(until));
-    }
-
-    fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId) {
-        self.0.iter_mut().for_each(|own| own.on_moved(partition, from, to));
-    }
-
-    fn is_handing_over(&self) -> bool {
-        self.0.iter().any(|own| own.is_handing_over())
-    }
-
-    fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any> {
-        self.0.iter_mut().for_each(|own| _ = own.open(cx, peer));
-        Box::new(())
-    }
-
-    fn on_frame(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes) {
-        self.0.iter_mut().for_each(|own| own.on_frame(cx, session, frame.clone()));
-    }
-
-    fn on_answer(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, answer: Answer) {
-        self.owner(token).on_answer(cx, session, token, answer);
-    }
-
-    fn on_reply(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, reply: Reply) {
-        self.owner(token).on_reply(cx, session, token, reply);
-    }
-
-    fn on_timeout(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token) {
-        self.owner(token).on_timeout(cx, session, token);
-    }
-
-    fn on_hang_up(&mut self, _: &mut Cx<'_, Fronts>, _: &mut dyn Any, _: Vec<Bytes>) {}
-
-    fn on_closed(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any) {
-        self.0.iter_mut().for_each(|own| own.on_closed(cx, session));
-    }
-
-    fn in_flight(&self, _: &dyn Any) -> usize {
-        0
     }
 }
 
@@ -311,13 +202,7 @@ impl Fronts {
     ///   protocols, in order.
     pub fn new(kafka: Kafka, kafka_listeners: u8, own: &[Protocol], shard: ShardId) -> Self {
         let inside = own.iter().position(|protocol| protocol.address.is_none());
-        let tokens =
-            Vec::from_iter(own.iter().skip(inside.unwrap_or(own.len())).map(|protocol| protocol.tokens));
-        let mut own: Vec<_> = own.iter().map(|protocol| (protocol.make)(shard)).collect();
-        if let Some(at) = inside.filter(|_| tokens.iter().any(|tokens| *tokens != 0)) {
-            let hosts = own.split_off(at);
-            own.push(Box::new(Hosts(hosts, tokens)));
-        }
+        let own = own.iter().map(|protocol| (protocol.make)(shard)).collect();
         Self { kafka, kafka_acts: Vec::new(), kafka_listeners, own, inside }
     }
 }
@@ -424,22 +309,6 @@ impl Front for Fronts {
         self.own.iter_mut().for_each(|own| own.on_moved(partition, from, to));
     }
 
-    fn is_handing_over(&self) -> bool {
-        self.own.iter().any(|own| own.is_handing_over())
-    }
-
-    fn on_call(
-        &mut self,
-        cx: &mut Cx<'_, Self>,
-        session: &mut Session,
-        from: ReplyTo,
-        partition: PartitionId,
-        request: Bytes,
-    ) {
-        let Session::Own(own, session) = session else { unreachable!("calls go to the session inside") };
-        self.own[*own].on_call(cx, &mut **session, from, partition, request);
-    }
-
     fn pushes(&self, listener: u8) -> bool {
         let own = listener.checked_sub(self.kafka_listeners).and_then(|own| self.own.get(usize::from(own)));
         own.is_some_and(|own| own.pushes())
@@ -507,14 +376,6 @@ impl Front for Fronts {
 
     fn local_shard(view: &Self::View, partition: PartitionId) -> Option<ShardId> {
         Kafka::local_shard(view, partition)
-    }
-
-    fn tiered(view: &Self::View, partition: PartitionId) -> Option<Tiered> {
-        Kafka::tiered(view, partition)
-    }
-
-    fn histories_changed(old: &Self::View, new: &Self::View) -> Vec<PartitionId> {
-        Kafka::histories_changed(old, new)
     }
 
     fn timestamp_ahead_ms_max(&self, view: &Self::View, partition: PartitionId) -> i64 {

@@ -133,7 +133,7 @@ pub(super) fn flush_journals(
 ) -> Result<(Vec<LogState>, Damaged), NodeError> {
     let plan =
         CorePlan { control: None, shards: vec![None; usize::from(shards)], pinned: false, because: "" };
-    let mut setups = shard_setups(config, &plan, data_dir, homes, &[])?;
+    let mut setups = shard_setups(config, &plan, data_dir, homes, &Default::default())?;
     setups.iter_mut().for_each(|setup| setup.listen.clear());
     stop_in_order(start(setups)?)?;
     collect(data_dir, shards)

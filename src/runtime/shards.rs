@@ -11,10 +11,11 @@ use highwater_shards::log::storage::claims::check_homes;
 use highwater_shards::log::storage::{Owned, StorageConfig};
 use highwater_shards::reactor::boot::{Listen, ShardExit, ShardSetup};
 use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
-use highwater_shards::shard::{Fairness, Shard, ShardConfig};
+use highwater_shards::shard::{BoxedHost, Fairness, Shard, ShardConfig};
+use highwater_shards::tier::Histories;
 
 use super::data_dir::DataDir;
-use super::fronts::{Fronts, Protocol};
+use super::fronts::{Extensions, Fronts};
 use super::{NodeError, homes, listeners};
 use crate::config::{Config, CorePlan, Memory, memory_limit};
 use crate::kafka::{Kafka, KafkaConfig};
@@ -26,13 +27,17 @@ const IN_FLIGHT_MAX: usize = 256;
 const REMOTE_OPS_MAX: usize = 65_536;
 /// The bulk that one turn of a shard's loop appends. Checking and copying it takes about a quarter of a millisecond.
 const TURN_BYTES: usize = 512 << 10;
+const HISTORIES: Histories<Arc<Image>> = Histories {
+    of: |view, partition| view.tiered(partition),
+    changed: |old, new| new.histories_changed_since(old),
+};
 
 pub(super) fn shard_setups(
     config: &Config,
     plan: &CorePlan,
     data_dir: &DataDir,
     (image, arrivals): (&Image, &[(PartitionId, Arrival)]),
-    protocols: &[Protocol],
+    extensions: &Extensions,
 ) -> Result<Vec<ShardSetup<Shard<Fronts>>>, NodeError> {
     let count = plan.shards.len();
     let memory = Memory::plan(config, memory_limit(), count);
@@ -53,9 +58,7 @@ pub(super) fn shard_setups(
     };
     let shards = u16::try_from(count).expect("the plan is bounded by its keys");
     let homes = Arc::new(check_homes(stored, shards, &mut homes::Files(data_dir), replicas));
-    // A program's own code on the cores may count on partitions staying where they are.
-    let moves_partitions =
-        count > 1 && config.cores.balance.unwrap_or(protocols.iter().all(|protocol| protocol.is_movable));
+    let moves_partitions = count > 1 && config.cores.balance.unwrap_or(extensions.are_movable());
     let moves_clients = count > 1 && config.cores.balance != Some(false);
     let kafka = &config.kafka;
     let bounded = |bytes: u64| u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -113,7 +116,8 @@ pub(super) fn shard_setups(
             replication: config.replication_of_shard(1, u64::from_ne_bytes(entropy()?)),
         };
         let (front, own, homes, budgets) =
-            (front.clone(), protocols.to_vec(), Arc::clone(&homes), budgets.clone());
+            (front.clone(), extensions.protocols.clone(), Arc::clone(&homes), budgets.clone());
+        let host = extensions.host.clone();
         let mut listen = listeners::of_shard(config, number);
         let for_kafka = u8::try_from(listen.len()).expect("the keys allow few listeners");
         listen.extend(own.iter().filter_map(|protocol| protocol.address).map(Listen::Shared));
@@ -130,7 +134,8 @@ pub(super) fn shard_setups(
             make: Box::new(move || {
                 let fronts =
                     Fronts::new(Kafka::new(front).within(memory.of_requests()), for_kafka, &own, shard);
-                let shard = Shard::new(shard_config, fronts);
+                let host = host.map(|make| Box::new(make(shard)) as BoxedHost<Fronts>);
+                let shard = Shard::new(shard_config, fronts).with_host(host).with_histories(HISTORIES);
                 if count > 1 { shard.with_budgets(&budgets) } else { shard }
                     .with_homes(homes)
                     .with_moves(moves_partitions, moves_clients)

@@ -11,6 +11,7 @@ use super::handoffs::relayed;
 use super::pull::Pull;
 use super::{CONTROL, ClientInput, Output, Shard, Stop, Timer};
 use crate::front::{Act, Certified, CloseReason, Cx, Front};
+use crate::host::{Completion, GuestId, HostInput};
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, PartitionError, ReplyTo, ShardMail, ToControl, Token};
 use crate::time::Instant;
@@ -26,7 +27,7 @@ pub(super) struct Clients<F: Front> {
     unsent_bytes: usize,
     closed: BTreeMap<CloseReason, u64>,
     /// Whether the shard has received enough cluster metadata to serve clients.
-    is_ready: bool,
+    pub is_ready: bool,
     /// `(deadline, connection)` for each client that connected before the shard was ready, in arrival order.
     early: VecDeque<(Instant, ConnId)>,
     /// A buffer for a session's actions, reused across calls to avoid allocation.
@@ -181,7 +182,9 @@ impl<F: Front> Shard<F> {
     }
 
     fn on_frame(&mut self, conn: ConnId, frame: Bytes) {
-        if conn != ConnId::INSIDE {
+        if conn == ConnId::INSIDE {
+            self.tell_host(HostInput::Wake);
+        } else {
             self.replicas.stats.frames += 1;
             self.replicas.stats.bytes_received += frame.len() as u64 + 4;
         }
@@ -246,6 +249,9 @@ impl<F: Front> Shard<F> {
     }
 
     pub(super) fn on_reply(&mut self, conn: ConnId, token: Token, reply: F::Reply) {
+        if let Some(guest) = GuestId::at(conn) {
+            return self.tell_host(HostInput::Completed(guest, token, Completion::Reply(reply)));
+        }
         self.with_session(conn, |front, cx, session| front.on_reply(cx, session, token, reply));
         self.go_on(conn);
     }
@@ -262,6 +268,10 @@ impl<F: Front> Shard<F> {
             if conn == CONTROL {
                 let answer = ToControl::Answer { number: token.0, answer };
                 self.outputs.push_back(Output::Control(answer));
+                continue;
+            }
+            if let Some(guest) = GuestId::at(conn) {
+                self.tell_host(HostInput::Completed(guest, token, Completion::Answer(answer)));
                 continue;
             }
             if let Some(conn) = relayed(conn) {
@@ -291,15 +301,6 @@ impl<F: Front> Shard<F> {
         for conn in self.clients.ids() {
             self.go_on(conn);
         }
-    }
-
-    pub(super) fn on_call(&mut self, from: ReplyTo, partition: PartitionId, request: Bytes) {
-        if self.clients.by_id.get(&ConnId::INSIDE).is_none_or(|inside| inside.session.is_none()) {
-            return self.replicas.answer(from, Answer::Called(Err(PartitionError::NotOwned)));
-        }
-        self.with_session(ConnId::INSIDE, |front, cx, session| {
-            front.on_call(cx, session, from, partition, request)
-        });
     }
 
     fn with_session(&mut self, conn: ConnId, call: impl FnOnce(&mut F, &mut Cx<'_, F>, &mut F::Session)) {

@@ -10,6 +10,7 @@ use super::replication::Role;
 use super::{Output, Shard, Stop, Timer};
 use crate::front::Front;
 use crate::handoff::{Handoff, Mail, Order, Position, Report};
+use crate::host::HostInput;
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::log::Slot;
 use crate::log::storage::Detached;
@@ -33,7 +34,7 @@ pub(super) struct Handoffs {
     routes: Map<PartitionId, ShardId>,
     /// The requests of this shard's sessions that wait for the barrier.
     rerouting: Option<(PartitionId, Vec<Submitted>)>,
-    /// The handoff that is complete here once the protocols have passed on what they keep of the partition.
+    /// The handoff that is complete here once the host has passed on what it keeps of the partition.
     rerouted: Option<u64>,
 }
 
@@ -81,7 +82,7 @@ impl<F: Front> Shard<F> {
         self.outputs.push_back(Output::Control(ToControl::Handoff(report)));
     }
 
-    fn mail(&mut self, to: ShardId, mail: ShardMail) {
+    pub(super) fn mail(&mut self, to: ShardId, mail: ShardMail) {
         self.replicas.stats.mail_sent += 1;
         self.outputs.push_back(Output::Mail { to, mail });
     }
@@ -125,7 +126,7 @@ impl<F: Front> Shard<F> {
         while let Some((partition, since)) = self.replicas.storage.poll_stored() {
             self.report(Report::Stored(partition, since));
         }
-        if let Some(number) = self.handoffs.rerouted.take_if(|_| !self.front.is_handing_over()) {
+        if let Some(number) = self.handoffs.rerouted.take_if(|_| !self.hosting.is_handing_over()) {
             self.report(Report::Rerouted(number));
         }
         let Some(&Leaving { handoff, slot, since, stage, .. }) = self.handoffs.leaving.as_ref() else {
@@ -279,6 +280,7 @@ impl<F: Front> Shard<F> {
         }
         self.set_view(view);
         self.front.on_moved(handoff.partition, handoff.from, handoff.to);
+        self.tell_host(HostInput::Moved(handoff));
         self.wake_inside();
     }
 
@@ -302,6 +304,7 @@ impl<F: Front> Shard<F> {
                 }
                 self.handoffs.rerouted = Some(handoff.number);
             }
+            Mail::Guests(state) => self.tell_host(HostInput::Arrived(state)),
             Mail::Connection(_) => unreachable!("the driver takes connections"),
         }
     }

@@ -10,6 +10,7 @@
 mod clients;
 mod config;
 mod handoffs;
+mod hosting;
 mod io;
 mod look;
 mod movers;
@@ -25,6 +26,8 @@ use std::time::Duration;
 
 pub use config::{ReplicationConfig, ShardMemory};
 #[doc(hidden)]
+pub use hosting::BoxedHost;
+#[doc(hidden)]
 pub use io::{ClientInput, FatalReason, Input, Output, PeerInput};
 pub use look::ReplicaLook;
 #[doc(hidden)]
@@ -32,6 +35,7 @@ pub use replicas::Fairness;
 
 use crate::front::{Certified, ClientCertificate, Front};
 use crate::handoff::{Homes, Report, Traveller};
+use crate::host::{Completion, GuestId, HostInput};
 use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId};
 use crate::log::Note;
 use crate::log::journal::{Cut, OnDamage, RecoveryReport};
@@ -41,11 +45,12 @@ use crate::mail::tier::Order;
 use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token};
 use crate::observation::Observation;
 use crate::stats::ShardStats;
-use crate::tier::Tiered;
+use crate::tier::{Histories, Tiered};
 use crate::time::{Instant, TimerTable};
 
 use clients::Clients;
 use handoffs::Handoffs;
+use hosting::Hosting;
 use replicas::{ProducerBudget, Replicas, Topics};
 use replication::Replication;
 
@@ -185,6 +190,7 @@ const CONTROL: ConnId = ConnId(u64::MAX);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
     Session(ConnId, Token),
+    Guest(GuestId, Token),
     /// The deadline for a client that connected before the node was ready. If the node is still not ready, the shard
     /// closes the connection.
     Early,
@@ -205,6 +211,8 @@ pub struct Shard<F: Front> {
     replicas: Replicas,
     replication: Replication,
     handoffs: Handoffs,
+    hosting: Hosting<F>,
+    histories: Histories<F::View>,
     timers: TimerTable<Timer>,
     /// The number of operations in flight to other shards.
     remote_ops: usize,
@@ -224,7 +232,7 @@ enum Stop {
 
 /// Wraps a cluster metadata snapshot to implement the `Topics` lookups, so that callers need not know the snapshot's
 /// type.
-struct Seen<F: Front>(F::View);
+struct Seen<F: Front>(F::View, fn(&F::View, PartitionId) -> Option<Tiered>);
 
 impl<F: Front> Topics for Seen<F> {
     fn name(&self, topic: TopicId) -> Option<&str> {
@@ -236,7 +244,7 @@ impl<F: Front> Topics for Seen<F> {
     }
 
     fn tiered(&self, partition: PartitionId) -> Option<Tiered> {
-        F::tiered(&self.0, partition)
+        self.1(&self.0, partition)
     }
 }
 
@@ -251,6 +259,8 @@ impl<F: Front> Shard<F> {
             replicas: Replicas::new(&config),
             replication: Replication::new(config.replication),
             handoffs: Handoffs::default(),
+            hosting: Hosting::new(None),
+            histories: Histories { of: |_, _| None, changed: |_, _| Vec::new() },
             timers: TimerTable::default(),
             remote_ops: 0,
             outputs: VecDeque::new(),
@@ -324,20 +334,33 @@ impl<F: Front> Shard<F> {
         self
     }
 
+    /// Runs `host` beside the shard's partitions.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_host(self, host: Option<BoxedHost<F>>) -> Self {
+        Self { hosting: Hosting::new(host), ..self }
+    }
+
+    /// Makes the shard serve and retain the partitions of tiered topics by their histories.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_histories(self, histories: Histories<F::View>) -> Self {
+        Self { histories, ..self }
+    }
+
     fn set_view(&mut self, view: F::View) {
         self.front.on_view(self.replicas.now, &view);
         self.replication.set_throttles(self.front.throttles(&view));
-        self.replicas.topics = Some(Box::new(Seen::<F>(view.clone())));
-        for partition in self.view.iter().flat_map(|old| F::histories_changed(old, &view)) {
+        self.replicas.topics = Some(Box::new(Seen::<F>(view.clone(), self.histories.of)));
+        for partition in self.view.iter().flat_map(|old| (self.histories.changed)(old, &view)) {
             self.replicas.slot(partition).into_iter().for_each(|slot| self.replicas.learn_history(slot));
         }
         self.view = Some(view);
     }
 
+    /// Wakes the host and the in-process session, as a knock of another thread does.
     fn wake_inside(&mut self) {
-        if self.front.has_inside() {
-            self.on_client(ClientInput::Frame { conn: ConnId::INSIDE, frame: bytes::Bytes::new() });
-        }
+        self.on_client(ClientInput::Frame { conn: ConnId::INSIDE, frame: bytes::Bytes::new() });
     }
 
     fn on_control(&mut self, message: FromControl<F::View, F::Reply>) {
@@ -381,6 +404,7 @@ impl<F: Front> Shard<F> {
             }
             FromControl::Lease { until } => {
                 self.front.on_lease(until);
+                self.hosting.lease_until = Some(until);
                 self.replicas.on_lease(until);
             }
             FromControl::CatchUpLimit(limit) => self.replication.set_catch_up_limit(limit),
@@ -425,7 +449,7 @@ impl<F: Front> Shard<F> {
 
     fn run_here(&mut self, to: ReplyTo, partition: PartitionId, op: Op) {
         if let Op::Call(request) = op {
-            return self.on_call(to, partition, request);
+            return self.tell_host(HostInput::Call(to, partition, request));
         }
         // The control core relies on the order of its appends and reads, so they never queue.
         if let Some(op) = self.replicas.verify(to, partition, op)
@@ -447,9 +471,13 @@ impl<F: Front> Shard<F> {
         while let Some(timer) = self.timers.pop_due(now) {
             match timer {
                 Timer::Session(conn, token) => self.on_session_timeout(conn, token),
+                Timer::Guest(guest, token) => {
+                    self.tell_host(HostInput::Completed(guest, token, Completion::Timeout))
+                }
                 Timer::Early => self.expire_early(),
                 Timer::Handoff => self.give_up_leaving("its log could not be written out in time"),
                 Timer::Stop => {
+                    self.stop_host();
                     self.close_all(false);
                     self.replication.close_all();
                 }
@@ -545,6 +573,7 @@ impl<F: Front> Shard<F> {
         self.replicas.release_held();
         self.replicas.refuse_all_waiters();
         self.deliver();
+        self.stop_host();
         self.stop = Stop::Closing;
         self.close_all(true);
         self.replication.close_all();

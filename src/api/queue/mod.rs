@@ -1,7 +1,6 @@
 //! A worker of a share group within the process.
 
 mod calls;
-mod host;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -18,7 +17,6 @@ use highwater_shards::ids::Offset;
 use tokio::sync::{Mutex, oneshot};
 
 use self::calls::Calls;
-pub(super) use self::host::Desks;
 use super::site::Site;
 use super::{Records, service};
 use crate::handle::{Error, ErrorKind, Pending, Result};

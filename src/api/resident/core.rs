@@ -156,8 +156,7 @@ impl Core<'_> {
 
     /// Schedules one call of [`Resident::timer`](super::Resident::timer) after `time`. Replaces any timer with this id.
     pub fn set_timer(&mut self, id: u32, time: Duration) {
-        // A timer that is due at once waits for the next turn, so that it cannot hold the core by setting itself again.
-        self.actions.push(Action::SetTimer { id, at: self.now + time.max(Duration::from_nanos(1)) });
+        self.actions.push(Action::SetTimer { id, at: self.now + time });
     }
 
     /// Cancels the timer with this id, if it is set.

@@ -4,13 +4,15 @@
 //! This file defines the trait that a program implements. The submodules are:
 //! - `core`: the actions that a resident can take, such as appends and reads.
 //! - `calls`: requests from other threads.
-//! - `host`: runs the resident on its shard, and replays the log into it.
+//! - `guest`: runs the resident on its shard.
+//! - `replay`: replays the log into it.
 //! - `retention`: keeps the records of followed topics.
 //! - `saves`: snapshots on disk.
 
 mod calls;
 mod core;
-mod host;
+mod guest;
+mod replay;
 mod retention;
 mod saves;
 #[cfg(test)]
@@ -23,7 +25,7 @@ use bytes::Bytes;
 
 pub use self::calls::{Caller, Calls};
 pub use self::core::{AppendId, Core, Partition, ReadId};
-pub(super) use self::host::prepare;
+pub(super) use self::guest::prepare;
 use super::record::Records;
 use crate::handle::Result;
 

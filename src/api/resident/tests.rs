@@ -1,19 +1,21 @@
 //! Tests of the application's per-core state (`Resident`), both on a mocked shard and in a full node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use highwater_host::snapshots::SnapshotJob;
+use highwater_host::{Driver, HostMail, ShardHost};
 use highwater_shards::batch::{Attributes, BatchWriter, filler};
-use highwater_shards::front::{Act, Cx, Front as _};
-use highwater_shards::ids::{ConnId, LeaderEpoch, NodeId, Offset, PartitionIndex, ShardId, TopicId};
+use highwater_shards::host::{Completion, GuestId, Host as _, HostInput, HostOutput, ShardState};
+use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, PartitionIndex, ShardId, TopicId};
 use highwater_shards::mail::{
     Answer, EpochEnd, Located, Op, PartitionError, ReadEnds, ReadError, ReadOut, Token,
 };
 use highwater_shards::time::Instant;
 
 use super::calls::Queued;
-use super::host::{Host, TURN_ANSWERS_MAX};
+use super::guest::ResidentGuest;
 use super::saves::{Job, Saved, Saves};
 use super::*;
 use crate::api::{Engine, Error, ErrorKind, Pending, Record, Topic as NewTopic};
@@ -21,6 +23,7 @@ use crate::config::Config;
 use crate::handle::block_on_for;
 use crate::kafka::messages::offsets::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
 use crate::metadata::image::{Image, PartitionState, Topic};
+use crate::metadata::request::Reply;
 use crate::metadata::topic_config::TopicDefaults;
 
 /// A sample application that keeps one balance per partition of the topic "transfers". Each record's value is a number,
@@ -125,50 +128,97 @@ fn number(bytes: &[u8]) -> i64 {
     i64::from_le_bytes(bytes.try_into().unwrap())
 }
 
-/// A `Host` under test, with its shard and snapshot I/O thread mocked.
+/// A resident needs nothing of its host's driver.
+struct NoDriver;
+
+impl Driver for NoDriver {
+    fn is_ready(&self) -> bool {
+        true
+    }
+    fn now(&self) -> Instant {
+        unreachable!()
+    }
+    fn wall_ms(&self) -> i64 {
+        unreachable!()
+    }
+    fn ports(&self) -> &[u16] {
+        unreachable!()
+    }
+    fn send(&mut self, _: &Image, _: (NodeId, PartitionId), _: Token, _: Op) -> bool {
+        unreachable!()
+    }
+    fn spawn(&mut self, _: SnapshotJob) {
+        unreachable!()
+    }
+    fn mail_len(&self) -> usize {
+        0
+    }
+    fn poll_mail(&mut self) -> Option<HostMail> {
+        None
+    }
+}
+
+/// A host with a resident. The test plays its shard and the thread that saves.
 struct Rig {
-    host: Host<Ledger>,
+    host: ShardHost,
     view: Arc<Image>,
     now: Instant,
     calls: tokio::sync::mpsc::Sender<Queued<Ledger>>,
     jobs: mpsc::Receiver<Job>,
-    /// The token of the last operation or timer.
-    token: Token,
+    /// The last operation or timer.
+    token: (GuestId, Token),
+    /// The sender of the last request to the control core, which is the resident as a whole.
+    asker: Option<GuestId>,
 }
 
 impl Rig {
     fn new() -> Self {
-        let ((calls, queue), (saves, jobs)) = (tokio::sync::mpsc::channel(8), mpsc::channel());
-        let host = Host::new(
-            Ledger::default(),
-            NodeId(1),
-            queue,
-            Arc::new(Saves { jobs: saves, thread: None }),
-            TopicDefaults::default(),
-        );
-        Self { host, view: Arc::default(), now: Instant::ZERO, calls, jobs, token: Token(0) }
+        Self::with(TopicDefaults::default())
     }
 
-    /// Runs `call` on the `Host`. Returns a short description of the last action that the `Host` requested.
-    fn step(&mut self, call: impl FnOnce(&mut Host<Ledger>, &mut Cx<'_, Host<Ledger>>, Token)) -> String {
-        let (mut acts, shard, conn) = (Vec::new(), ShardId(0), ConnId::INSIDE);
-        call(
-            &mut self.host,
-            &mut Cx { now: self.now, shard, conn, view: &self.view, acts: &mut acts },
-            self.token,
-        );
-        acts.retain(|act| !matches!(act, Act::Ask { .. }));
-        let shown;
-        (self.token, shown) = match acts.pop() {
-            Some(Act::Submit { token, op: Op::Committed(op), .. }) => {
-                let Op::Read { offset, .. } = *op else { panic!("{op:?}") };
-                (token, format!("read {offset}"))
-            }
-            Some(Act::Submit { token, op: Op::Locate { .. }, .. }) => (token, "locate".into()),
-            Some(Act::Submit { token, op: Op::EpochEnd { .. }, .. }) => (token, "check".into()),
-            Some(Act::SetTimer { token, .. }) => (token, "timer".into()),
-            _ => (self.token, String::new()),
-        };
+    fn with(defaults: TopicDefaults) -> Self {
+        let ((calls, queue), (saves, jobs)) = (tokio::sync::mpsc::channel(8), mpsc::channel());
+        let saves = Arc::new(Saves { jobs: saves, thread: None });
+        let mut host = ShardHost::new(NodeId(1), ShardId(0), Box::new(NoDriver), 0);
+        host.add(Box::new(ResidentGuest::new(Ledger::default(), queue, saves, defaults)));
+        Self {
+            host,
+            view: Arc::default(),
+            now: Instant::ZERO,
+            calls,
+            jobs,
+            token: (GuestId(0), Token(0)),
+            asker: None,
+        }
+    }
+
+    fn ledger(&mut self) -> &mut Ledger {
+        &mut self.host.guest::<ResidentGuest<Ledger>>().unwrap().tenant.state
+    }
+
+    /// Returns a short description of the last operation or timer that the input leads to.
+    fn step(&mut self, input: HostInput<Reply>) -> String {
+        let (mut outputs, mut shown) = (VecDeque::new(), String::new());
+        let state = ShardState { now: self.now, view: &self.view, is_serving: true, may_lead: true };
+        self.host.handle(&state, input, &mut outputs);
+        for output in outputs {
+            (self.token, shown) = match output {
+                HostOutput::Submit(id, token, .., Op::Committed(op)) => {
+                    let Op::Read { offset, .. } = *op else { panic!("{op:?}") };
+                    ((id, token), format!("read {offset}"))
+                }
+                HostOutput::Submit(id, token, .., Op::Locate { .. }) => ((id, token), "locate".into()),
+                HostOutput::Submit(id, token, .., Op::EpochEnd { .. }) => ((id, token), "check".into()),
+                HostOutput::SetTimer(id, token, _) | HostOutput::SetTimerAtLatest(id, token, _) => {
+                    ((id, token), "timer".into())
+                }
+                HostOutput::Ask(id, ..) => {
+                    self.asker = Some(id);
+                    continue;
+                }
+                _ => continue,
+            };
+        }
         shown
     }
 
@@ -186,8 +236,9 @@ impl Rig {
         image.put_local_shard(topic.partition_id(PartitionIndex(0)), ShardId(0));
         image.put_topic(topic);
         self.view = Arc::new(image);
-        self.step(|host, cx, _| host.on_frame(cx, &mut (), Bytes::new()));
-        if let (Some(Job::Load(_, to)), Some(saved)) = (self.jobs.try_iter().last(), saved) {
+        self.step(HostInput::Wake);
+        let load = self.jobs.try_iter().filter(|job| matches!(job, Job::Load(..))).last();
+        if let (Some(Job::Load(_, to)), Some(saved)) = (load, saved) {
             to.send(saved).unwrap();
         }
         self.expire()
@@ -195,11 +246,11 @@ impl Rig {
 
     fn expire(&mut self) -> String {
         self.now = self.now + Duration::from_secs(1);
-        self.step(|host, cx, token| host.on_timeout(cx, &mut (), token))
+        self.step(HostInput::Completed(self.token.0, self.token.1, Completion::Timeout))
     }
 
     fn answer(&mut self, answer: Answer) -> String {
-        self.step(|host, cx, token| host.on_answer(cx, &mut (), token, answer))
+        self.step(HostInput::Completed(self.token.0, self.token.1, Completion::Answer(answer)))
     }
 
     fn balance(&mut self) -> Pending<i64> {
@@ -208,7 +259,7 @@ impl Rig {
         let queued =
             Queued { partition, revision: self.view.revision, call: Call::Balance, caller: Caller(caller) };
         self.calls.try_send(queued).unwrap();
-        self.step(|host, cx, _| host.on_frame(cx, &mut (), Bytes::new()));
+        self.step(HostInput::Wake);
         answer
     }
 }
@@ -248,7 +299,7 @@ fn answers_of_an_earlier_epoch_are_ignored_and_a_deposed_leader_fails_its_calls(
     assert_eq!(rig.elect(1, 5, None), "locate");
     rig.token = old;
     assert_eq!(rig.answer(first_record(5)), "");
-    assert_eq!(rig.host.tenant.state.balances[&0], 0);
+    assert_eq!(rig.ledger().balances[&0], 0);
     rig.elect(2, 6, None);
     assert_eq!(balance.wait().unwrap_err().to_string(), "node 2 leads transfers/0: ask there");
 }
@@ -264,7 +315,7 @@ fn a_save_counts_only_if_the_log_still_has_its_records() {
             "locate"
         );
         assert_eq!(rig.answer(high_watermark(20)), read);
-        assert_eq!(rig.host.tenant.state.balances[&0], balance);
+        assert_eq!(rig.ledger().balances[&0], balance);
     }
 }
 
@@ -297,7 +348,7 @@ fn calls_fail_if_records_after_the_save_were_deleted() {
 #[test]
 fn a_resident_that_tolerates_gaps_goes_on_at_the_log_start() {
     let mut rig = resumed();
-    rig.host.tenant.state.tolerates_gaps = true;
+    rig.ledger().tolerates_gaps = true;
     assert_eq!(rig.answer(deleted_before(20)), "read 20");
     assert_eq!(rig.balance().wait_for(Duration::ZERO), Some(Ok(70)));
 }
@@ -305,25 +356,17 @@ fn a_resident_that_tolerates_gaps_goes_on_at_the_log_start() {
 #[test]
 fn only_a_retention_that_nobody_chose_is_switched_off() {
     let is_switched_off = |tolerates_gaps, of_topic: &[(&str, &str)], of_node: &str| {
-        let (mut rig, mut defaults, mut acts) = (Rig::new(), TopicDefaults::default(), Vec::new());
+        let (mut rig, mut defaults) = (Rig::new(), TopicDefaults::default());
         rig.elect(1, 4, None);
         let mut image = Image::clone(&rig.view);
         let config =
             Arc::new(of_topic.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect());
         image.put_topic(Topic { config, ..Topic::clone(image.topic("transfers").unwrap()) });
         defaults.set("retention.ms", of_node).unwrap();
-        let (ledger, (_, calls)) =
-            (Ledger { tolerates_gaps, ..Ledger::default() }, tokio::sync::mpsc::channel(1));
-        let saves = Arc::new(Saves { jobs: mpsc::channel().0, thread: None });
-        let mut cx = Cx {
-            now: rig.now,
-            shard: ShardId(0),
-            conn: ConnId::INSIDE,
-            view: &Arc::new(image),
-            acts: &mut acts,
-        };
-        Host::new(ledger, NodeId(1), calls, saves, defaults).on_frame(&mut cx, &mut (), Bytes::new());
-        acts.iter().any(|act| matches!(act, Act::Ask { .. }))
+        let mut rig = Rig { view: Arc::new(image), ..Rig::with(defaults) };
+        rig.ledger().tolerates_gaps = tolerates_gaps;
+        rig.step(HostInput::Wake);
+        rig.asker.is_some()
     };
     let week = "604800000";
     assert!(is_switched_off(false, &[], week));
@@ -419,12 +462,14 @@ fn a_followed_topic_loses_records_only_on_request_and_then_calls_say_so() {
 #[test]
 fn a_resident_gets_a_bounded_number_of_answers_in_one_turn() {
     let mut rig = Rig::new();
-    for _ in 0..=TURN_ANSWERS_MAX {
+    rig.elect(1, 4, None);
+    rig.token.0 = rig.asker.unwrap();
+    for _ in 0..=ShardHost::TURN_ANSWERS_MAX {
         rig.answer(Answer::Appended(Err(PartitionError::Overloaded)));
     }
-    assert_eq!(rig.host.tenant.state.appends, TURN_ANSWERS_MAX);
+    assert_eq!(rig.ledger().appends, ShardHost::TURN_ANSWERS_MAX);
     rig.expire();
-    assert_eq!(rig.host.tenant.state.appends, TURN_ANSWERS_MAX + 1);
+    assert_eq!(rig.ledger().appends, ShardHost::TURN_ANSWERS_MAX + 1);
 }
 
 #[test]

@@ -47,12 +47,11 @@
 //! cores, and [`testing`](crate::testing) runs it under faults.
 
 mod handle;
-pub(super) mod host;
-mod work;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_host::{NO_REPLICA, NO_SERVICE};
 use highwater_shards::mail::PartitionError;
 
 pub use self::handle::{Answering, ServiceHandle};
@@ -61,7 +60,7 @@ pub use highwater_services::message::{Message, Reply};
 pub use highwater_services::service::{Service, Step};
 pub use rkyv::{self, Archived};
 
-use super::site::{NO_SERVICE, Site};
+use super::site::Site;
 use super::topic::Topic;
 use crate::config::{Cluster, Mode};
 use crate::handle::{Error, ErrorKind, Result};
@@ -77,7 +76,7 @@ const QUIET_ATTEMPTS: u32 = 100;
 /// Says why a call has not reached its replica.
 fn words_of(error: PartitionError) -> String {
     match error {
-        PartitionError::NotOwned => "the node has no such replica, or its program lacks this service".into(),
+        PartitionError::NotOwned => NO_REPLICA.into(),
         PartitionError::NotLeader | PartitionError::TimedOut => "the node cannot be reached".into(),
         error => error.to_string(),
     }

@@ -3,6 +3,7 @@
 //! A *flow* is one writer. It is *modest* if it writes little, or little beside the heaviest flow. A modest flow is not
 //! slowed down, and has room in the log when others must wait.
 
+use crate::host::GuestId;
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::ReplyTo;
 use crate::time::Instant;
@@ -52,7 +53,7 @@ pub enum Flow {
 
 impl Flow {
     pub fn of(to: ReplyTo, partition: PartitionId) -> Self {
-        if to.shard == ShardId::OUTSIDE || to.conn == ConnId::INSIDE {
+        if to.shard == ShardId::OUTSIDE || to.conn == ConnId::INSIDE || GuestId::at(to.conn).is_some() {
             Self::InProcess(to.shard, to.conn, partition)
         } else {
             Self::Connection(to.shard, to.conn)

@@ -124,7 +124,7 @@ impl Cluster {
         } else {
             Shard::new(config, Echo { is_ready: true })
         };
-        let mut rig = Rig::of(shard, files, self.now());
+        let mut rig = Rig::of(shard.with_histories(super::tiers::HISTORIES), files, self.now());
         rig.run_disk();
         self.rigs.insert(at, rig);
     }

@@ -60,14 +60,6 @@ impl Front for Echo {
         Some(ShardId(u16::try_from(partition.index.0 / 100).ok()?))
     }
 
-    fn tiered((): &(), _: PartitionId) -> Option<Tiered> {
-        tiers::HISTORY.get()
-    }
-
-    fn histories_changed((): &(), (): &()) -> Vec<PartitionId> {
-        tiers::HISTORY.get().map(|_| partition(0)).into_iter().collect()
-    }
-
     /// Partition 9 rejects records with a timestamp in the future. The other partitions have no such limit.
     fn timestamp_ahead_ms_max(&self, (): &(), partition: PartitionId) -> i64 {
         if partition.index.0 == 9 { 0 } else { i64::MAX }

@@ -9,8 +9,13 @@ use super::*;
 use crate::mail::tier::{Job, Notice};
 
 thread_local! {
-    pub(super) static HISTORY: Cell<Option<Tiered>> = const { Cell::new(None) };
+    static HISTORY: Cell<Option<Tiered>> = const { Cell::new(None) };
 }
+
+pub(super) const HISTORIES: Histories<()> = Histories {
+    of: |(), _| HISTORY.get(),
+    changed: |(), ()| HISTORY.get().map(|_| partition(0)).into_iter().collect(),
+};
 
 impl World {
     /// Returns replicas with 40 records, which retention would delete at once.

@@ -1,0 +1,148 @@
+//! The threads of snapshot jobs. Each runs at the lowest priority, unless callers may be waiting for it.
+
+#![expect(clippy::disallowed_methods, reason = "driver: threads that wait for logs")]
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Seek as _};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use highwater_host::HostMail;
+use highwater_host::snapshots::{ANSWER_MAX, Link, SnapshotJob, SnapshotLog, SnapshotWork};
+use highwater_services::replica::Done;
+use highwater_services::snapshot::{self, Save};
+use highwater_shards::ids::ShardId;
+use highwater_shards::mail::{Answer, Op, Token};
+use highwater_shards::reactor::clock;
+use highwater_shards::reactor::outside::Answers;
+use highwater_shards::time::Instant;
+
+use super::Hosts;
+use crate::api::roads::Roads;
+use crate::api::site::Site;
+
+/// Runs `job` on a new thread, or here if there can be none.
+pub(super) fn beside(job: impl FnOnce() + Send + 'static) {
+    let (sender, receiver) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
+    // Without the thread, the job comes back from the channel.
+    let _ = std::thread::Builder::new().name("engine-snapshot".into()).spawn(move || {
+        // The thread inherits the core of a pinned shard, where it would delay calls.
+        if let Ok(cores) = rustix::thread::sched_getaffinity(Some(rustix::process::getpid())) {
+            let _ = rustix::thread::sched_setaffinity(None, &cores);
+        }
+        receiver.iter().for_each(|job| job());
+    });
+    sender.send(Box::new(job)).unwrap_or_else(|refused| refused.0());
+}
+
+pub(super) fn run(hosts: &Hosts, SnapshotJob { work, partition, topic, results, .. }: SnapshotJob) {
+    let report = |done| {
+        results.push(done);
+        (0..hosts.mail.len() as u16)
+            .for_each(|shard| hosts.post(ShardId(shard), HostMail::JobProgress(partition)));
+    };
+    let site = Arc::clone(hosts.site().expect("there are jobs only once the node has booted"));
+    let mut link =
+        Snapshots { site, topic, index: partition.index.0, roads: None, channel: mpsc::channel(), last: 0 };
+    let mut log = SnapshotLog::new(&mut link);
+    match work {
+        SnapshotWork::Save { save: order, is_urgent } => save(order, is_urgent, &hosts.folder, log, report),
+        SnapshotWork::Load(load) => {
+            report(Done::Loaded(load.read(&mut log).map_err(|error| error.to_string())))
+        }
+        SnapshotWork::Free(state) => drop(state),
+    }
+}
+
+fn save(save: Save, is_urgent: bool, folder: &Path, mut log: SnapshotLog<'_>, report: impl Fn(Done)) {
+    if !is_urgent {
+        // The snapshot is taken all the same.
+        let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), 19);
+    }
+    let file = save.is_stored.then(|| temporary_file(folder));
+    let (state, saved) = match &file {
+        Some(Ok(file)) => save.write(&mut &*file),
+        _ => save.write(&mut io::sink()),
+    };
+    report(Done::Returned(state));
+    let stored = saved.and_then(|saved| match file {
+        Some(file) => {
+            let mut file = file?;
+            file.rewind()?;
+            snapshot::store(saved, &mut file, &mut log)
+        }
+        None => Ok(saved),
+    });
+    report(Done::Saved(stored.map_err(|error| error.to_string())));
+}
+
+/// Returns a file without a name, which no crash leaves behind.
+fn temporary_file(folder: &Path) -> io::Result<File> {
+    use rustix::fs::{Mode, OFlags};
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    if let Ok(file) = rustix::fs::open(folder, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR) {
+        return Ok(file.into());
+    }
+    let path = folder.join(format!("snapshot-{}.tmp", LAST.fetch_add(1, Ordering::Relaxed)));
+    let file = crate::descriptors::wait_to_open(&path, |path| {
+        File::options().read(true).write(true).create(true).truncate(true).open(path)
+    })?;
+    std::fs::remove_file(path).map(|()| file)
+}
+
+type Answered = (Token, Answer);
+
+struct Post(mpsc::Sender<Answered>);
+
+impl Answers for Post {
+    fn on_answer(&self, token: Token, answer: Answer) {
+        // The job may have been given up.
+        let _ = self.0.send((token, answer));
+    }
+
+    fn on_end(&self) {}
+}
+
+/// One partition of a service's topic of snapshots, wherever its leader is.
+struct Snapshots {
+    site: Arc<Site>,
+    topic: String,
+    index: u32,
+    roads: Option<Roads>,
+    channel: (mpsc::Sender<Answered>, mpsc::Receiver<Answered>),
+    last: u64,
+}
+
+impl fmt::Display for Snapshots {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.topic, self.index)
+    }
+}
+
+impl Link for Snapshots {
+    fn now(&self) -> Instant {
+        clock::now()
+    }
+
+    fn sleep(&mut self, time: Duration) -> bool {
+        std::thread::sleep(time);
+        !self.site.has_stopped()
+    }
+
+    fn run(&mut self, op: Op) -> Result<Answer, String> {
+        let image = self.site.image();
+        let topic = image.topic(&self.topic).ok_or("there is no such topic")?;
+        let post = || Arc::new(Post(self.channel.0.clone()));
+        let roads = self.roads.get_or_insert_with(|| Roads::new(topic, &self.site, post()));
+        self.last += 1;
+        if !roads.submit(self.index, Token(self.last), op).unwrap_or(false) {
+            return Err("it has no leader".into());
+        }
+        let mut answers = std::iter::from_fn(|| self.channel.1.recv_timeout(ANSWER_MAX).ok());
+        let answer = answers.find(|(token, _)| token.0 == self.last).ok_or("its leader does not answer")?;
+        Ok(answer.1)
+    }
+}

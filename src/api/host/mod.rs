@@ -1,0 +1,122 @@
+//! Gives each shard's host the node's clocks, connections and threads.
+
+mod jobs;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use crossbeam_queue::SegQueue;
+use highwater_host::snapshots::SnapshotJob;
+use highwater_host::{Driver, HostMail};
+use highwater_shards::ids::{NodeId, PartitionId, ShardId, TopicId};
+use highwater_shards::mail::{Answer, Op, Token};
+use highwater_shards::reactor::clock;
+use highwater_shards::reactor::outside::{Answers, Gate};
+use highwater_shards::time::Instant;
+
+use super::roads::Roads;
+use super::site::Site;
+use crate::metadata::image::Image;
+
+/// What the hosts of one node share.
+pub(super) struct Hosts {
+    /// Holds the temporary files of snapshots.
+    folder: PathBuf,
+    /// Set once the node has booted, with the ports of its protocols.
+    node: OnceLock<(Arc<Site>, Vec<u16>)>,
+    mail: Vec<SegQueue<HostMail>>,
+}
+
+impl Hosts {
+    pub fn new(folder: PathBuf, shards: usize) -> Arc<Self> {
+        let mail = std::iter::repeat_with(SegQueue::new).take(shards).collect();
+        Arc::new(Self { folder, node: OnceLock::new(), mail })
+    }
+
+    pub fn driver(self: &Arc<Self>, shard: ShardId) -> Box<dyn Driver> {
+        Box::new(NodeDriver { hosts: Arc::clone(self), shard, roads: BTreeMap::new() })
+    }
+
+    pub fn start(&self, site: &Arc<Site>, ports: Vec<u16>) {
+        self.node.get_or_init(|| (Arc::clone(site), ports));
+        site.gates.iter().for_each(Gate::knock);
+    }
+
+    pub fn site(&self) -> Option<&Arc<Site>> {
+        self.node.get().map(|(site, _)| site)
+    }
+
+    pub fn post(&self, shard: ShardId, mail: HostMail) {
+        self.mail[usize::from(shard.0)].push(mail);
+        if let Some(site) = self.site() {
+            site.gates[usize::from(shard.0)].knock();
+        }
+    }
+}
+
+struct Post(Arc<Hosts>, ShardId);
+
+impl Answers for Post {
+    fn on_answer(&self, token: Token, answer: Answer) {
+        self.0.post(self.1, HostMail::Answer(token, answer));
+    }
+
+    fn on_end(&self) {}
+}
+
+struct NodeDriver {
+    hosts: Arc<Hosts>,
+    shard: ShardId,
+    roads: BTreeMap<TopicId, Roads>,
+}
+
+impl Driver for NodeDriver {
+    fn is_ready(&self) -> bool {
+        self.hosts.site().is_some()
+    }
+
+    fn now(&self) -> Instant {
+        clock::now()
+    }
+
+    fn wall_ms(&self) -> i64 {
+        clock::wall_ms()
+    }
+
+    fn ports(&self) -> &[u16] {
+        self.hosts.node.get().map_or(&[], |(_, ports)| ports)
+    }
+
+    fn send(&mut self, view: &Image, (node, partition): (NodeId, PartitionId), token: Token, op: Op) -> bool {
+        let Some((topic, site)) = view.topic_by_id(partition.topic).zip(self.hosts.site()) else {
+            return false;
+        };
+        let open = || Roads::new(topic, site, Arc::new(Post(Arc::clone(&self.hosts), self.shard)));
+        self.roads.entry(topic.id).or_insert_with(open).submit_to(
+            topic,
+            view,
+            node,
+            partition.index.0,
+            token,
+            op,
+        )
+    }
+
+    fn on_metadata(&mut self, view: &Image) {
+        self.roads.retain(|id, _| view.topic_by_id(*id).is_some());
+    }
+
+    fn spawn(&mut self, job: SnapshotJob) {
+        let hosts = Arc::clone(&self.hosts);
+        jobs::beside(move || jobs::run(&hosts, job));
+    }
+
+    fn mail_len(&self) -> usize {
+        self.hosts.mail[usize::from(self.shard.0)].len()
+    }
+
+    fn poll_mail(&mut self) -> Option<HostMail> {
+        self.hosts.mail[usize::from(self.shard.0)].pop()
+    }
+}

@@ -1,0 +1,199 @@
+//! Services as a guest: a [`Replica`] beside each replica of a service's topic. Its tickets are the tokens.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use crossbeam_queue::SegQueue;
+use highwater_metadata::image::{Image, Topic};
+use highwater_metadata::request::Request;
+use highwater_metadata::services::{Access, Purpose, skipped, snapshots_of};
+use highwater_metadata::slots::is_internal;
+use highwater_services::replica::{self, Done, Output, Place, Replica, Role};
+use highwater_services::service::Program;
+use highwater_services::wire::Response;
+use highwater_shards::host::Completion;
+use highwater_shards::ids::{Map, PartitionId, PartitionIndex};
+use highwater_shards::mail::{Answer, Op, PartitionError, ReplyTo, Token};
+
+use crate::context::{Context, producer_id};
+use crate::driver::Driver;
+use crate::guest::{Departure, Generation, Guest, GuestEvent};
+use crate::snapshots::{SnapshotJob, SnapshotWork};
+
+pub const NO_SERVICE: &str = "this topic does not belong to a service; give the service another name";
+pub const NO_REPLICA: &str = "the node has no such replica, or its program lacks this service";
+
+pub struct Services {
+    programs: BTreeMap<String, Arc<Program>>,
+    replicas: Map<PartitionId, Box<HostedReplica>>,
+}
+
+struct HostedReplica {
+    partition: PartitionId,
+    replica: Replica<ReplyTo>,
+    /// The results of its jobs, which find it on whichever shard it is by then.
+    results: Arc<SegQueue<Done>>,
+}
+
+impl Services {
+    /// Takes the services of the node's program, by name.
+    pub fn new(programs: BTreeMap<String, Arc<Program>>) -> Self {
+        Self { programs, replicas: Map::default() }
+    }
+
+    fn on_assigned(&mut self, cx: &mut Context<'_>, partition: PartitionId) {
+        let (node, index) = (cx.node, partition.index.0);
+        let topic = cx.view.topic_by_id(partition.topic).expect("it is wanted");
+        let state = topic.partition(partition.index).expect("it is wanted");
+        let hosted = self.replicas.entry(partition).or_insert_with(|| {
+            let replica =
+                Replica::new(&self.programs[&*topic.name], node, index, topic.partitions.len() as u32);
+            Box::new(HostedReplica { partition, replica, results: Arc::default() })
+        });
+        let [others, in_sync] = [&state.replicas, &state.isr]
+            .map(|nodes| nodes.iter().copied().filter(|of| *of != node).collect());
+        let role =
+            Role { leads: state.leader == Some(node), others, in_sync, skipped: skipped(topic, index) };
+        hosted.step(cx, |replica, _, _| replica.set_role(role));
+    }
+
+    fn refusal(&self, view: &Image, partition: PartitionId) -> Response {
+        match view.topic_by_id(partition.topic) {
+            Some(topic) if Purpose::of(topic) != Some(Purpose::Log) => Response::Refused(NO_SERVICE.into()),
+            Some(topic) if !self.programs.contains_key(&*topic.name) => Response::Again(NO_REPLICA.into()),
+            _ => Response::Again("the replica is not on this core yet".into()),
+        }
+    }
+}
+
+impl Guest for Services {
+    fn wanted(&mut self, cx: &Context<'_>) -> BTreeMap<PartitionId, Generation> {
+        let mut wanted = BTreeMap::new();
+        let topics = self.programs.keys().filter_map(|name| cx.view.topic(name));
+        for topic in topics.filter(|topic| Purpose::of(topic) == Some(Purpose::Log)) {
+            let indexes = (0..topic.partitions.len() as u32).map(PartitionIndex);
+            wanted.extend(indexes.map(|index| (topic.partition_id(index), Generation::default())));
+        }
+        wanted
+    }
+
+    fn on_partition(&mut self, cx: &mut Context<'_>, partition: PartitionId, event: GuestEvent) {
+        if matches!(event, GuestEvent::Assigned) {
+            return self.on_assigned(cx, partition);
+        }
+        let hosted = self.replicas.get_mut(&partition).expect("it is assigned");
+        match event {
+            GuestEvent::Revoked => {
+                hosted.replica.start_over();
+                hosted.carry_out(cx);
+                self.replicas.remove(&partition);
+            }
+            GuestEvent::Completed(token, Completion::Answer(answer)) => hosted.on_answer(cx, token, answer),
+            GuestEvent::Completed(token, Completion::Reply(reply)) => {
+                hosted.step(cx, |replica, context, _| {
+                    replica.on_producer(context, token.0 as u32, producer_id(reply))
+                });
+            }
+            _ => hosted.step(cx, |_, _, _| {}),
+        }
+    }
+
+    fn takes(&self, request: &[u8]) -> bool {
+        Access::of(request).is_some()
+    }
+
+    fn on_call(&mut self, cx: &mut Context<'_>, partition: PartitionId, from: ReplyTo, request: Bytes) {
+        let Some(hosted) = self.replicas.get_mut(&partition) else {
+            return cx.respond(from, self.refusal(cx.view, partition).encode());
+        };
+        hosted
+            .step(cx, |replica, context, driver| replica.on_request(context, from, &request, driver.ports()));
+    }
+
+    fn depart(&mut self, cx: &mut Context<'_>, partition: PartitionId) -> Departure {
+        let Some(mut hosted) = self.replicas.remove(&partition) else { return Departure::Empty };
+        hosted.replica.let_go("the partition moves to another core");
+        hosted.carry_out(cx);
+        Departure::With(hosted)
+    }
+
+    fn arrive(&mut self, _: &mut Context<'_>, partition: PartitionId, state: Box<dyn Any + Send>) {
+        self.replicas.insert(partition, state.downcast().expect("the same kind of guest has packed it"));
+    }
+}
+
+impl HostedReplica {
+    /// Gives the replica an input, and carries out what follows.
+    fn step(
+        &mut self,
+        cx: &mut Context<'_>,
+        input: impl FnOnce(&mut Replica<ReplyTo>, replica::Context<'_>, &dyn Driver),
+    ) {
+        let view = cx.view;
+        let is_ordinary = |topic: &&Arc<Topic>| Purpose::of(topic).is_none() && !is_internal(&topic.name);
+        let partitions_of =
+            &|name: &str| view.topic(name).filter(is_ordinary).map(|topic| topic.partitions.len() as u32);
+        let context = replica::Context { now: cx.now, wall_ms: cx.driver().wall_ms(), partitions_of };
+        input(&mut self.replica, context, cx.driver());
+        while let Some(done) = self.results.pop() {
+            self.replica.on_done(cx.now, done);
+        }
+        if let Some(due) = self.replica.drive(context) {
+            cx.set_timer_at_latest(Token(0), due);
+        }
+        self.carry_out(cx);
+    }
+
+    fn on_answer(&mut self, cx: &mut Context<'_>, token: Token, answer: Answer) {
+        self.step(cx, |replica, context, driver| {
+            let began =
+                matches!(&answer, Answer::Read(Ok(read)) if !read.records.is_empty()).then(|| driver.now());
+            replica.on_answer(context, token.0 as u32, answer);
+            if let Some(began) = began {
+                replica.add_apply_time(driver.now().since(began));
+            }
+        });
+    }
+
+    fn carry_out(&mut self, cx: &mut Context<'_>) {
+        while let Some(output) = self.replica.poll_output() {
+            match output {
+                Output::Respond(to, response) => cx.respond(to, response),
+                Output::Run(ticket, place, op) => self.submit(cx, place, Token(ticket.into()), op),
+                Output::NewProducer(ticket) => cx.ask(Token(ticket.into()), Request::NewProducerId),
+                Output::Save(save) => {
+                    let is_urgent =
+                        cx.view.partition(self.partition).is_some_and(|state| state.replicas.len() == 1);
+                    self.spawn(cx, SnapshotWork::Save { save, is_urgent });
+                }
+                Output::Load(load) => self.spawn(cx, SnapshotWork::Load(load)),
+                Output::Free(state) => self.spawn(cx, SnapshotWork::Free(state)),
+            }
+        }
+    }
+
+    fn submit(&self, cx: &mut Context<'_>, place: Place, token: Token, op: Op) {
+        let (topic, index) = match place {
+            Place::Own => return cx.submit_here(self.partition, token, op),
+            Place::Node(node) => return cx.submit_to_node(node, self.partition, token, op),
+            Place::Partition(index) => (cx.view.topic_by_id(self.partition.topic), index),
+            Place::Snapshots => (cx.view.topic(&self.snapshots(cx.view)), self.partition.index.0),
+            Place::Topic(name, index) => (cx.view.topic(&name), index),
+        };
+        match topic {
+            Some(topic) => cx.submit_to_leader(topic.partition_id(PartitionIndex(index)), token, op),
+            None => cx.answer(cx.reply_to(token), Answer::refusal(&op, PartitionError::NotLeader)),
+        }
+    }
+
+    fn snapshots(&self, view: &Image) -> String {
+        snapshots_of(view.topic_by_id(self.partition.topic).map_or("", |topic| &topic.name))
+    }
+
+    fn spawn(&self, cx: &mut Context<'_>, work: SnapshotWork) {
+        let (topic, results) = (self.snapshots(cx.view), Arc::clone(&self.results));
+        cx.driver().spawn(SnapshotJob { work, partition: self.partition, topic, results });
+    }
+}
