@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use highwater_host::{Guest, Queues, Services, ShardHost};
+use highwater_queues::Limits;
 use highwater_services::service::Program;
 use highwater_shards::front::Front;
 use highwater_shards::ids::ShardId;
@@ -340,7 +341,7 @@ impl OnCores {
         let make_host = move |shard| {
             let mut host = ShardHost::new(node, shard, shared.driver(shard), bytes_max);
             host.add(Box::new(Services::new(programs.clone())));
-            host.add(Box::new(Queues::default()));
+            host.add(Box::new(Queues::new(&Limits::USUAL)));
             if let Some(make) = &resident {
                 host.add(make(shard));
             }

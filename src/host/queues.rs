@@ -11,7 +11,7 @@ use highwater_metadata::request::Request;
 use highwater_metadata::services::Purpose;
 use highwater_metadata::topic_config::TAKES_DEAD_LETTERS;
 use highwater_queues::wire::{Call, Reply, Verb};
-use highwater_queues::{Desk, Output, Place, Terms};
+use highwater_queues::{Desk, Limits, Output, Place, Terms};
 use highwater_shards::host::Completion;
 use highwater_shards::ids::{Map, PartitionId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReplyTo, Token};
@@ -20,8 +20,8 @@ use crate::context::{Context, producer_id};
 use crate::guest::{Departure, Generation, Guest, GuestEvent};
 use crate::router::leader_of;
 
-#[derive(Default)]
 pub struct Queues {
+    limits: &'static Limits,
     desks: Map<PartitionId, Box<HostedDesk>>,
     /// The groups of each partition by the latest metadata, until its desk has them.
     groups: BTreeMap<PartitionId, BTreeMap<String, Terms>>,
@@ -45,12 +45,17 @@ fn letters_to(image: &Image, name: &str, index: u32) -> Result<PartitionId, Stri
 }
 
 impl Queues {
+    pub fn new(limits: &'static Limits) -> Self {
+        Self { limits, desks: Map::default(), groups: BTreeMap::new() }
+    }
+
     fn on_assigned(&mut self, cx: &mut Context<'_>, partition: PartitionId) {
         let (view, groups) = (cx.view, self.groups.remove(&partition).expect("it is wanted"));
         let hosted = self.desks.entry(partition).or_insert_with(|| {
             let topic = view.topic_by_id(partition.topic).expect("it is wanted");
             let ledger = view.ledger_of(partition.topic).expect("it is wanted").partition_id(partition.index);
-            let desk = Desk::new(cx.node, Arc::clone(&topic.name), partition.index.0);
+            let desk =
+                Desk::new(cx.node, Arc::clone(&topic.name), partition.index.0).with_limits(self.limits);
             Box::new(HostedDesk { partition, ledger, desk })
         });
         hosted.step(cx, |desk, context| desk.set_groups(context, view.revision, groups));

@@ -13,7 +13,7 @@ use crate::journal::{Event, Journal, LEASE, Write};
 use crate::queue::Queue;
 use crate::state::State;
 use crate::wire::{Call, Reply, Verb, Want};
-use crate::{Context, OPERATION_MAX, Output, Place, Task, Terms};
+use crate::{Conditions, Context, Limits, OPERATION_MAX, Output, Place, Task, Terms};
 
 /// What a caller gets once a write is stored.
 enum Then {
@@ -32,6 +32,7 @@ struct Waiter<C> {
 pub struct Desk<C> {
     /// The topic and the partition.
     at: (Arc<str>, u32),
+    limits: &'static Limits,
     journal: Journal,
     revision: Revision,
     wanted: BTreeMap<String, Terms>,
@@ -60,6 +61,7 @@ impl<C> Desk<C> {
     pub fn new(node: NodeId, topic: Arc<str>, index: u32) -> Self {
         Self {
             at: (topic, index),
+            limits: &Limits::USUAL,
             journal: Journal::new(node),
             revision: Revision::default(),
             wanted: BTreeMap::new(),
@@ -80,6 +82,12 @@ impl<C> Desk<C> {
         }
     }
 
+    /// Call this before any input.
+    #[must_use]
+    pub fn with_limits(self, limits: &'static Limits) -> Self {
+        Self { limits, ..self }
+    }
+
     /// Returns the memory of its records.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -97,11 +105,12 @@ impl<C> Desk<C> {
 
     /// Handles the metadata of this revision.
     pub fn set_groups(&mut self, cx: Context, revision: Revision, wanted: BTreeMap<String, Terms>) {
+        let cx = Conditions::new(cx, self.limits);
         (self.revision, self.wanted) = (revision, wanted);
         self.align(cx);
     }
 
-    fn align(&mut self, cx: Context) {
+    fn align(&mut self, cx: Conditions) {
         let Some(mut stored) = self.stored.take() else { return };
         for (name, number) in self.numbers.clone() {
             let queue = self.queues.get_mut(&number).expect("a number names a queue");
@@ -166,6 +175,7 @@ impl<C> Desk<C> {
 
     /// Handles a call. It is answered once, now or later.
     pub fn on_call(&mut self, cx: Context, caller: C, Call { group, worker, verb, .. }: Call<'_>) {
+        let cx = Conditions::new(cx, self.limits);
         let number = self.numbers.get(group).copied().unwrap_or(0);
         let Some(queue) = self.queues.get_mut(&number).filter(|queue| queue.is_open()) else {
             let reply = if matches!(verb, Verb::Settle(_)) { Reply::NotHeld } else { Reply::Again };
@@ -203,6 +213,7 @@ impl<C> Desk<C> {
 
     /// Handles the answer to an [`Output::Run`].
     pub fn on_answer(&mut self, cx: Context, ticket: u32, answer: Answer) {
+        let cx = Conditions::new(cx, self.limits);
         let Some((task, number)) = Task::of(ticket) else { return };
         if task == Task::Journal {
             let event = self.journal.on_answer(cx.now, answer);
@@ -215,13 +226,14 @@ impl<C> Desk<C> {
 
     /// Handles the answer to an [`Output::NewProducer`].
     pub fn on_producer(&mut self, cx: Context, ticket: u32, id: Result<u64, String>) {
+        let cx = Conditions::new(cx, self.limits);
         if let Some(queue) = self.queues.get_mut(&(ticket >> Task::BITS)) {
             queue.on_producer(cx, id);
             self.stirred.insert(ticket >> Task::BITS);
         }
     }
 
-    fn on_event(&mut self, cx: Context, event: Event) {
+    fn on_event(&mut self, cx: Conditions, event: Event) {
         match event {
             Event::Loaded(states) => {
                 self.stored = Some(states);
@@ -266,6 +278,7 @@ impl<C> Desk<C> {
 
     /// Begins what is due, and returns when more will be.
     pub fn drive(&mut self, cx: Context) -> Option<Instant> {
+        let cx = Conditions::new(cx, self.limits);
         self.journal.poll_loaded(cx.now).into_iter().for_each(|event| self.on_event(cx, event));
         if self.waiters.front().is_some_and(|waiter| waiter.until <= cx.now) {
             self.dismiss(|waiter| waiter.until <= cx.now);
@@ -277,8 +290,8 @@ impl<C> Desk<C> {
                 self.timers.set_at_latest(number, due);
             }
             self.unwritten.extend(queue.wants_write().then_some(number));
-            self.bytes = self.bytes + queue.bytes() - queue.counted_bytes;
-            queue.counted_bytes = queue.bytes();
+            self.bytes = self.bytes + queue.bytes(cx) - queue.counted_bytes;
+            queue.counted_bytes = queue.bytes(cx);
         }
         let has_news = !(self.unwritten.is_empty() && self.dropped.is_empty() && self.waiters.is_empty());
         if self.journal.is_idle() && (has_news || self.renews) {
@@ -291,9 +304,9 @@ impl<C> Desk<C> {
         [self.timers.next(), self.journal.due(), deadline].into_iter().flatten().min()
     }
 
-    fn write(&mut self, cx: Context) {
+    fn write(&mut self, cx: Conditions) {
         let is_snapshot =
-            self.journal.wants_snapshot() && self.stored.as_ref().is_some_and(BTreeMap::is_empty);
+            self.journal.wants_snapshot(cx) && self.stored.as_ref().is_some_and(BTreeMap::is_empty);
         if is_snapshot {
             self.unwritten.extend(self.queues.keys());
         }

@@ -15,13 +15,10 @@ use highwater_shards::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use crate::state::{Change, State};
-use crate::{BACKOFF, Context, OPERATION_MAX, reader};
+use crate::{BACKOFF, Conditions, OPERATION_MAX, reader};
 
 /// A writer may deliver records for so long after it sent an entry that turned out valid. Its successor waits as long.
 pub(crate) const LEASE: Duration = Duration::from_millis(250);
-const PIECE_BYTES: usize = if cfg!(test) { 96 } else { 128 << 10 };
-/// The log is replaced by a snapshot when it has this size, and four times that of the last snapshot.
-const LOG_BYTES: usize = if cfg!(test) { 4 << 10 } else { 512 << 10 };
 
 /// The value of a record of the ledger. A later format is a further variant.
 #[derive(Serialize, Deserialize)]
@@ -149,8 +146,8 @@ impl Journal {
         matches!(self.step, Step::Idle)
     }
 
-    pub fn wants_snapshot(&self) -> bool {
-        self.logged_bytes > LOG_BYTES.max(4 * self.snapshot_bytes)
+    pub fn wants_snapshot(&self, cx: Conditions) -> bool {
+        self.logged_bytes > cx.limits.ledger_bytes.max(4 * self.snapshot_bytes)
     }
 
     pub fn lease_left(&self, now: Instant) -> Duration {
@@ -162,11 +159,11 @@ impl Journal {
         self.is_busy = false;
     }
 
-    pub fn write(&mut self, cx: Context, write: &Write) {
+    pub fn write(&mut self, cx: Conditions, write: &Write) {
         assert!(self.is_idle(), "one write is under way at a time");
         let bytes = postcard::to_stdvec(write).expect("a vector takes everything");
-        let count = bytes.len().div_ceil(PIECE_BYTES);
-        for (at, bytes) in bytes.chunks(PIECE_BYTES).enumerate() {
+        let count = bytes.len().div_ceil(cx.limits.piece_bytes);
+        for (at, bytes) in bytes.chunks(cx.limits.piece_bytes).enumerate() {
             self.number += 1;
             let (reign, number, node) = (self.reign, self.number, self.node);
             let entry =
@@ -186,7 +183,7 @@ impl Journal {
         (!self.is_busy && !self.is_idle()).then_some(self.rests_until)
     }
 
-    pub fn poll_op(&mut self, cx: Context) -> Option<Op> {
+    pub fn poll_op(&mut self, cx: Conditions) -> Option<Op> {
         self.due().filter(|due| *due <= cx.now)?;
         let append = |records| Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_MAX, records };
         let op = match &self.step {
@@ -196,7 +193,7 @@ impl Journal {
                 return None;
             }
             Step::Claim => append(batch_of(cx, &Entry::Claim)),
-            Step::Load(_) | Step::Check(_) => reader::read(self.expected, false),
+            Step::Load(_) | Step::Check(_) => reader::read(cx, self.expected, false),
             Step::Append => {
                 self.sent = cx.now;
                 append(self.pieces[0].clone())
@@ -307,7 +304,7 @@ impl Journal {
     }
 }
 
-fn batch_of(cx: Context, entry: &Entry<'_>) -> Bytes {
+fn batch_of(cx: Conditions, entry: &Entry<'_>) -> Bytes {
     let (mut batch, value) =
         (BatchWriter::default(), postcard::to_stdvec(entry).expect("a vector takes everything"));
     batch.push(cx.wall_ms, None, Some(&value), &[]);

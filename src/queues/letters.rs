@@ -15,7 +15,7 @@ use crate::reader::Reader;
 use crate::shelf::Batch;
 use crate::state::{Death, Outbox};
 use crate::window::Window;
-use crate::{BACKOFF, Context, OPERATION_MAX, Terms};
+use crate::{BACKOFF, Conditions, OPERATION_MAX, Terms};
 
 const LETTERS_MAX: usize = 200;
 /// The copies in one batch, unless it has only one.
@@ -89,7 +89,7 @@ impl Letters {
 
     pub fn poll(
         &mut self,
-        cx: Context,
+        cx: Conditions,
         (window, reader): (&mut Window, &mut Reader),
         terms: &Terms,
         sender: Sender<'_>,
@@ -155,7 +155,7 @@ impl Letters {
     fn push(
         &self,
         batch: &mut BatchWriter,
-        cx: Context,
+        cx: Conditions,
         window: &Window,
         (group, topic, index): Sender<'_>,
         offset: u64,
@@ -190,7 +190,13 @@ impl Letters {
         *self = Self::default();
     }
 
-    pub fn on_producer(&mut self, cx: Context, window: &mut Window, terms: &Terms, id: Result<u64, String>) {
+    pub fn on_producer(
+        &mut self,
+        cx: Conditions,
+        window: &mut Window,
+        terms: &Terms,
+        id: Result<u64, String>,
+    ) {
         match (id, &terms.letters_to) {
             (Ok(id), Some(Ok(to))) => {
                 (window.state.outbox.producer, window.state.outbox.sequence) = (Some((id, *to)), 0);
@@ -202,7 +208,7 @@ impl Letters {
 
     pub fn on_sent(
         &mut self,
-        cx: Context,
+        cx: Conditions,
         (window, reader): (&mut Window, &mut Reader),
         error: Option<PartitionError>,
     ) {
@@ -216,7 +222,7 @@ impl Letters {
         self.fail(cx, error.map(|error| error.to_string()));
     }
 
-    fn fail(&mut self, cx: Context, why: Option<String>) {
+    fn fail(&mut self, cx: Conditions, why: Option<String>) {
         (self.step, self.rests_until) = (Step::Idle, cx.now + 4 * BACKOFF);
         self.problem = why.map(|why| format!("its dead letters wait: {why}"));
     }

@@ -18,6 +18,7 @@
 mod desk;
 mod journal;
 mod letters;
+mod limits;
 mod queue;
 mod reader;
 mod shelf;
@@ -38,6 +39,7 @@ use highwater_shards::mail::Op;
 use highwater_shards::time::Instant;
 
 pub use self::desk::Desk;
+pub use self::limits::Limits;
 
 /// How long an operation on a log may wait for its replicas, and a caller for its answer.
 const OPERATION_MAX: Duration = Duration::from_secs(5);
@@ -55,6 +57,27 @@ pub struct Context {
     pub may_lead: bool,
     /// Whether the core's memory for queues is used up. Queues then keep only what they need to go on.
     pub is_tight: bool,
+}
+
+/// A [`Context`] with the limits of the desk.
+#[derive(Clone, Copy, Debug)]
+struct Conditions {
+    now: Instant,
+    wall_ms: i64,
+    may_lead: bool,
+    is_tight: bool,
+    limits: &'static Limits,
+}
+
+impl Conditions {
+    fn new(Context { now, wall_ms, may_lead, is_tight }: Context, limits: &'static Limits) -> Self {
+        Self { now, wall_ms, may_lead, is_tight, limits }
+    }
+
+    /// Returns the most slots, and the most deferred ranges, that a queue may read up to now.
+    fn slots_max(self) -> usize {
+        if self.is_tight { self.limits.slots_max / 64 + 1 } else { self.limits.slots_max }
+    }
 }
 
 /// What the metadata says of one group in the partition.

@@ -14,10 +14,10 @@ use crate::letters::{Letters, Need};
 use crate::reader::{self, Reader};
 use crate::shelf::Batch;
 use crate::state::{Change, State};
-use crate::window::{SLOTS_MAX, Window};
+use crate::window::Window;
 use crate::wire::{Acquired, Reply, Status, Verdict, Want};
 use crate::workers::Workers;
-use crate::{BACKOFF, Context, Output, Place, Task, Terms};
+use crate::{BACKOFF, Conditions, Output, Place, Task, Terms};
 
 /// The least time between two looks at all locks and watches.
 const SWEEP_MIN: Duration = Duration::from_millis(20);
@@ -63,7 +63,7 @@ pub(crate) struct Queue<C> {
 }
 
 impl<C> Queue<C> {
-    pub fn new(cx: Context, (name, number): (String, u32), terms: Terms, stored: Option<State>) -> Self {
+    pub fn new(cx: Conditions, (name, number): (String, u32), terms: Terms, stored: Option<State>) -> Self {
         let stage = match (&stored, terms.origin.offset, terms.settings.reset) {
             (Some(_), ..) => Stage::Open,
             (None, Some(_), _) => Stage::Unwritten,
@@ -94,8 +94,8 @@ impl<C> Queue<C> {
         }
     }
 
-    pub fn bytes(&self) -> usize {
-        self.window.bytes() + self.reader.bytes()
+    pub fn bytes(&self, cx: Conditions) -> usize {
+        self.window.bytes() + self.reader.bytes(cx)
     }
 
     pub fn is_open(&self) -> bool {
@@ -117,7 +117,7 @@ impl<C> Queue<C> {
         Some(self.window.state.take_change(is_whole))
     }
 
-    pub fn on_stored(&mut self, cx: Context) {
+    pub fn on_stored(&mut self, cx: Conditions) {
         if self.stage == Stage::Writing {
             self.stage = Stage::Open;
         }
@@ -146,7 +146,7 @@ impl<C> Queue<C> {
         self.sweep_at = Some(self.sweep_at.map_or(at, |set| set.min(at)));
     }
 
-    pub fn take(&mut self, cx: Context, worker: u64, want: Want) -> Bytes {
+    pub fn take(&mut self, cx: Conditions, worker: u64, want: Want) -> Bytes {
         let Self { window, reader, terms: Terms { settings, .. }, .. } = self;
         let supply = window.ready.len() + reader.log.end.saturating_sub(window.state.next) as usize;
         let count = self.workers.allow(cx.now, window, settings, worker, supply).min(want.records as usize);
@@ -183,21 +183,21 @@ impl<C> Queue<C> {
         Reply::Taken { acquired, is_alone }.encode_after(records)
     }
 
-    pub fn watch(&mut self, cx: Context, worker: u64, wait_ms: u32, caller: C, out: &mut Outputs<C>) {
+    pub fn watch(&mut self, cx: Conditions, worker: u64, wait_ms: u32, caller: C, out: &mut Outputs<C>) {
         let until = cx.now + WATCH_MAX.min(Duration::from_millis(wait_ms.into()));
         let earlier = self.workers.watch(cx.now, worker, until, caller);
         out.extend(earlier.map(|caller| Output::Respond(caller, Reply::Done.encode())));
         self.sweep_by(until);
     }
 
-    pub fn settle(&mut self, cx: Context, worker: u64, verdicts: &[Verdict]) -> Result<(), Reply> {
+    pub fn settle(&mut self, cx: Conditions, worker: u64, verdicts: &[Verdict]) -> Result<(), Reply> {
         self.window.settle(cx, &self.terms, worker, verdicts)?;
         self.workers.on_settled(cx.now, worker);
         self.sweep_by(cx.now + self.terms.settings.lock.min(CLOCK_MAX));
         Ok(())
     }
 
-    pub fn leave(&mut self, cx: Context, worker: u64, out: &mut Outputs<C>) {
+    pub fn leave(&mut self, cx: Conditions, worker: u64, out: &mut Outputs<C>) {
         out.extend(self.workers.leave(worker).map(|caller| Output::Respond(caller, Reply::Again.encode())));
         if self.window.held_by(worker) > 0 {
             self.window.expire(cx, &self.terms, Some(worker));
@@ -208,10 +208,13 @@ impl<C> Queue<C> {
         self.describers.push(caller);
     }
 
-    pub fn revive(&mut self, cx: Context, offsets: &[u64]) -> Result<u32, Reply> {
+    pub fn revive(&mut self, cx: Conditions, offsets: &[u64]) -> Result<u32, Reply> {
         let state = &self.window.state;
         let is_dying = |offset| state.slots().get(offset).is_some_and(|slot| slot.death.is_some());
-        if cx.is_tight || state.slots().len() + offsets.len() > SLOTS_MAX || offsets.iter().any(is_dying) {
+        if cx.is_tight
+            || state.slots().len() + offsets.len() > cx.limits.slots_max
+            || offsets.iter().any(is_dying)
+        {
             return Err(Reply::Again);
         }
         let known = self.reader.log.start..state.next;
@@ -219,13 +222,13 @@ impl<C> Queue<C> {
         Ok(known.map(|offset| self.window.revive(*offset)).count() as u32)
     }
 
-    pub fn on_producer(&mut self, cx: Context, id: Result<u64, String>) {
+    pub fn on_producer(&mut self, cx: Conditions, id: Result<u64, String>) {
         self.letters.on_producer(cx, &mut self.window, &self.terms, id);
     }
 
     pub fn on_answer(
         &mut self,
-        cx: Context,
+        cx: Conditions,
         task: Task,
         answer: Answer,
         problem: Option<&String>,
@@ -254,7 +257,7 @@ impl<C> Queue<C> {
                     let first = read.and_then(|read| batch::parse_header(read.records.first()?).ok());
                     self.oldest =
                         first.map(|header| (window.state.start(), header.timestamp_ms(0))).or(self.oldest);
-                    let status = Reply::Status(Box::new(self.status(problem))).encode();
+                    let status = Reply::Status(Box::new(self.status(cx, problem))).encode();
                     out.extend(
                         self.describers.drain(..).map(|caller| Output::Respond(caller, status.clone())),
                     );
@@ -271,14 +274,15 @@ impl<C> Queue<C> {
         exact.or(self.oldest.filter(|(offset, _)| *offset == start).map(|(_, ms)| ms))
     }
 
-    fn status(&self, of_journal: Option<&String>) -> Status {
+    fn status(&self, cx: Conditions, of_journal: Option<&String>) -> Status {
         let (window, state) = (&self.window, &self.window.state);
         let tried = state.slots().iter().filter(|(_, slot)| slot.attempts > 0 && slot.death.is_none());
         let deferred: u64 = state.deferred().values().map(|range| range.count).sum();
         let lag = state.slots().len() as u64 + deferred + self.reader.log.end.saturating_sub(state.next);
-        let full = (state.slots().len() >= SLOTS_MAX).then(|| {
+        let full = (state.slots().len() >= cx.limits.slots_max).then(|| {
             format!(
-                "{SLOTS_MAX} records wait for their key, their time or their dead letter, so it reads no more"
+                "{} records wait for their key, their time or their dead letter, so it reads no more",
+                cx.limits.slots_max
             )
         });
         let of_letters = self.letters.problem.as_ref().filter(|_| !window.dying.is_empty());
@@ -304,7 +308,7 @@ impl<C> Queue<C> {
     }
 
     /// Begins what is due, and returns when more will be. `at` is the topic and the partition.
-    pub fn drive(&mut self, cx: Context, at: (&str, u32), out: &mut Outputs<C>) -> Option<Instant> {
+    pub fn drive(&mut self, cx: Conditions, at: (&str, u32), out: &mut Outputs<C>) -> Option<Instant> {
         let stored = &mut self.window.state.leader_epoch;
         *stored = self.terms.leader_epoch.max(*stored);
         self.window.is_outranked = *stored > self.terms.leader_epoch;
@@ -357,7 +361,7 @@ impl<C> Queue<C> {
     /// Returns whether more can be admitted in the next turn.
     fn read(
         &mut self,
-        cx: Context,
+        cx: Conditions,
         (topic, index): (&str, u32),
         is_wanted: bool,
         out: &mut Outputs<C>,
@@ -381,7 +385,7 @@ impl<C> Queue<C> {
         let tail = is_wanted.then(|| reader.poll_tail(cx, window, &terms.settings)).flatten();
         let probe =
             (!self.describers.is_empty() && !std::mem::replace(&mut self.is_probing, true)).then(|| {
-                let mut op = reader::read(window.state.start(), false);
+                let mut op = reader::read(cx, window.state.start(), false);
                 if let Op::Read { bytes_max, first_batch_whole, .. } = &mut op {
                     (*bytes_max, *first_batch_whole) = (1, wants_record);
                 }

@@ -13,29 +13,16 @@ use highwater_shards::transaction::ledger::CommittedFilter;
 
 use crate::shelf::{Batch, Shelf};
 use crate::state::{Deferred, Slot};
-use crate::window::{SLOTS_MAX, Window};
-use crate::{BACKOFF, Context, hash};
+use crate::window::Window;
+use crate::{BACKOFF, Conditions, hash};
 
-const READ_BYTES: usize = if cfg!(test) { 512 } else { 256 << 10 };
-/// So much is decompressed in one turn, or one batch.
-const TURN_BYTES: usize = 4 * READ_BYTES;
-const SHELF_BYTES: usize = if cfg!(test) { 4 << 10 } else { 8 << 20 };
-/// The slots of a queue while memory is tight.
-const SLOTS_TIGHT: usize = SLOTS_MAX / 64 + 1;
-/// A record gets a slot at most twice so long before its time.
-const AHEAD_MS: i64 = if cfg!(test) { 1500 } else { 15_000 };
-/// The same while many records wait for their times. They must not fill the slots, so ranges are read more often.
-const CROWDED_AHEAD_MS: i64 = AHEAD_MS / 15;
-/// Deferred ranges are joined up to so many offsets.
-const RANGE_OFFSETS: u64 = if cfg!(test) { 16 } else { 4096 };
-
-pub(crate) fn read(offset: u64, watches: bool) -> Op {
+pub(crate) fn read(cx: Conditions, offset: u64, watches: bool) -> Op {
     Op::Read {
         from_follower: false,
         nearer: Vec::new(),
         current_epoch: None,
         offset: Offset(offset),
-        bytes_max: READ_BYTES as u32,
+        bytes_max: cx.limits.read_bytes as u32,
         first_batch_whole: true,
         watch_below_bytes: watches.into(),
     }
@@ -93,8 +80,8 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    pub fn bytes(&self) -> usize {
-        self.shelf.bytes() + if self.ahead.is_empty() { 0 } else { READ_BYTES }
+    pub fn bytes(&self, cx: Conditions) -> usize {
+        self.shelf.bytes() + if self.ahead.is_empty() { 0 } else { cx.limits.read_bytes }
     }
 
     /// Gives up the answers to the reads under way.
@@ -108,22 +95,20 @@ impl Reader {
         self.ahead.clear();
     }
 
-    fn has_room(cx: Context, window: &Window, settings: &ShareSettings) -> bool {
-        let slots_max = if cx.is_tight { SLOTS_TIGHT } else { SLOTS_MAX };
-        window.state.slots().len() < slots_max && window.ready.len() < settings.locks_max
+    fn has_room(cx: Conditions, window: &Window, settings: &ShareSettings) -> bool {
+        window.state.slots().len() < cx.slots_max() && window.ready.len() < settings.locks_max
     }
 
-    fn wants_more(&self, cx: Context, window: &Window, settings: &ShareSettings) -> bool {
-        let ranges_max = if cx.is_tight { SLOTS_TIGHT } else { SLOTS_MAX };
+    fn wants_more(&self, cx: Conditions, window: &Window, settings: &ShareSettings) -> bool {
         let is_stocked = !window.ready.is_empty() && self.shelf.bytes() >= Self::shelf_max(cx) / 2;
-        Self::has_room(cx, window, settings) && window.state.deferred().len() < ranges_max && !is_stocked
+        Self::has_room(cx, window, settings) && window.state.deferred().len() < cx.slots_max() && !is_stocked
     }
 
-    fn shelf_max(cx: Context) -> usize {
-        if cx.is_tight { 0 } else { SHELF_BYTES }
+    fn shelf_max(cx: Conditions) -> usize {
+        if cx.is_tight { 0 } else { cx.limits.shelf_bytes }
     }
 
-    fn tidy(&mut self, cx: Context, window: &Window) {
+    fn tidy(&mut self, cx: Conditions, window: &Window) {
         self.shelf.prune(false, |offsets| window.state.slots().range(offsets).next().is_some());
         if self.shelf.bytes() > Self::shelf_max(cx) {
             let sets = [&window.ready, &window.dying];
@@ -134,9 +119,12 @@ impl Reader {
     }
 
     /// Gives slots to records that were read. Returns whether it has stopped only to let others have their turn.
-    pub fn admit(&mut self, cx: Context, window: &mut Window, settings: &ShareSettings) -> bool {
+    pub fn admit(&mut self, cx: Conditions, window: &mut Window, settings: &ShareSettings) -> bool {
         let mut unpacked = 0;
-        while cx.now >= self.rests_until && self.wants_more(cx, window, settings) && unpacked < TURN_BYTES {
+        while cx.now >= self.rests_until
+            && self.wants_more(cx, window, settings)
+            && unpacked < cx.limits.turn_bytes()
+        {
             if self.current.is_none() {
                 let Some((header, bytes)) = self.ahead.pop_front() else {
                     window.state.next = window.state.next.max(self.read_end);
@@ -151,27 +139,27 @@ impl Reader {
             let (first, mut range) = (window.state.next, fresh(cx, window));
             let end = scan(cx, window, settings, (&batch, first..u64::MAX), None, &mut range).0;
             window.state.next = first.max(end);
-            defer(window, first, Deferred { end, ..range });
+            defer(cx, window, first, Deferred { end, ..range });
             self.shelf.insert(&batch);
             self.current = Some(batch).filter(|batch| end < batch.offsets().end);
         }
         self.tidy(cx, window);
-        unpacked >= TURN_BYTES
+        unpacked >= cx.limits.turn_bytes()
     }
 
-    pub fn poll_tail(&mut self, cx: Context, window: &Window, settings: &ShareSettings) -> Option<Op> {
+    pub fn poll_tail(&mut self, cx: Conditions, window: &Window, settings: &ShareSettings) -> Option<Op> {
         let is_drained = self.current.is_none() && self.ahead.is_empty();
         let is_due = self.tail == Tail::Idle && cx.now >= self.rests_until;
         (is_due && is_drained && self.wants_more(cx, window, settings)).then(|| {
             self.tail = Tail::Reading;
-            isolated(read(window.state.next.max(self.read_end), true), settings)
+            isolated(read(cx, window.state.next.max(self.read_end), true), settings)
         })
     }
 
     /// Reads the record at `missing` again, or else a deferred range that is due, if `has_workers`.
     pub fn poll_lookup(
         &mut self,
-        cx: Context,
+        cx: Conditions,
         window: &Window,
         settings: &ShareSettings,
         (missing, has_workers): (Option<u64>, bool),
@@ -183,10 +171,10 @@ impl Reader {
         let deferred = window.next_deferred().filter(|(due_ms, _)| is_due(*due_ms));
         self.lookup = missing.map(Lookup::Records).or(deferred.map(|(_, first)| Lookup::Deferred(first)));
         let (Lookup::Records(offset) | Lookup::Deferred(offset)) = self.lookup?;
-        Some(isolated(read(offset, false), settings))
+        Some(isolated(read(cx, offset, false), settings))
     }
 
-    pub fn on_tail(&mut self, cx: Context, window: &mut Window, answer: Answer) {
+    pub fn on_tail(&mut self, cx: Conditions, window: &mut Window, answer: Answer) {
         self.tail = Tail::Idle;
         let Answer::Read(read) = answer else { return };
         let Some(read) = self.note(cx, window, read) else { return };
@@ -202,7 +190,13 @@ impl Reader {
         }
     }
 
-    pub fn on_lookup(&mut self, cx: Context, window: &mut Window, settings: &ShareSettings, answer: Answer) {
+    pub fn on_lookup(
+        &mut self,
+        cx: Conditions,
+        window: &mut Window,
+        settings: &ShareSettings,
+        answer: Answer,
+    ) {
         let (Some(lookup), Answer::Read(read)) = (self.lookup.take(), answer) else { return };
         let Some(read) = self.note(cx, window, read) else { return };
         let (Lookup::Records(from) | Lookup::Deferred(from)) = lookup;
@@ -213,7 +207,7 @@ impl Reader {
         let found = deliverable(read).and_then(|(batches, mut end)| {
             let (mut unpacked, mut bytes) = (Vec::new(), 0);
             for (header, stored) in batches {
-                if bytes >= TURN_BYTES {
+                if bytes >= cx.limits.turn_bytes() {
                     end = header.base_offset.cast_unsigned();
                     break;
                 }
@@ -253,7 +247,7 @@ impl Reader {
     /// Follows the ends of the log, which every read reports.
     pub fn note(
         &mut self,
-        cx: Context,
+        cx: Conditions,
         window: &mut Window,
         read: Result<ReadOut, ReadError>,
     ) -> Option<ReadOut> {
@@ -292,7 +286,7 @@ impl Reader {
         read.ok()
     }
 
-    fn fail(&mut self, cx: Context, why: String) {
+    fn fail(&mut self, cx: Conditions, why: String) {
         (self.current, self.read_end) = (None, 0);
         self.ahead.clear();
         (self.rests_until, self.problem) = (cx.now + 4 * BACKOFF, Some(format!("it cannot read: {why}")));
@@ -300,15 +294,20 @@ impl Reader {
 }
 
 /// Returns an empty range. Its horizon moves in steps, so that neighbouring ranges can be joined.
-fn fresh(cx: Context, window: &Window) -> Deferred {
-    let step = if cx.is_tight || window.resting() >= SLOTS_MAX / 8 { CROWDED_AHEAD_MS } else { AHEAD_MS };
+fn fresh(cx: Conditions, window: &Window) -> Deferred {
+    // Records that wait for their times must not fill the slots, so ranges are read more often while many do.
+    let step = if cx.is_tight || window.resting() >= cx.limits.slots_max / 8 {
+        cx.limits.ahead_ms / 15
+    } else {
+        cx.limits.ahead_ms
+    };
     Deferred { end: 0, horizon_ms: (cx.wall_ms / step + 2) * step, earliest_ms: i64::MAX, count: 0 }
 }
 
 /// Admits the records of a batch within `offsets` while there is room, or counts them in `range`. With `after_ms`, it
 /// looks only at those with a later time. Returns how far it has got, and at how many it has looked.
 fn scan(
-    cx: Context,
+    cx: Conditions,
     window: &mut Window,
     settings: &ShareSettings,
     (batch, offsets): (&Batch, std::ops::Range<u64>),
@@ -341,11 +340,13 @@ fn scan(
 }
 
 /// Adds a range at the tail, as part of the one before if it can be.
-fn defer(window: &mut Window, first: u64, new: Deferred) {
+fn defer(cx: Conditions, window: &mut Window, first: u64, new: Deferred) {
     match window.state.deferred().last_key_value() {
         _ if new.count == 0 => {}
         Some((&from, old))
-            if old.horizon_ms == new.horizon_ms && old.end == first && new.end - from <= RANGE_OFFSETS =>
+            if old.horizon_ms == new.horizon_ms
+                && old.end == first
+                && new.end - from <= cx.limits.range_offsets =>
         {
             let (earliest_ms, count) = (old.earliest_ms.min(new.earliest_ms), old.count + new.count);
             window.defer(from, Some(Deferred { earliest_ms, count, ..new }));

@@ -10,10 +10,8 @@ use highwater_shards::time::Instant;
 
 use crate::state::{Death, Deferred, Slot, State};
 use crate::wire::{Counts, Kind, Reply, Verdict};
-use crate::{Context, Terms};
+use crate::{Conditions, Terms};
 
-/// The most records with slots, and the most deferred ranges. Reading pauses at either.
-pub(crate) const SLOTS_MAX: usize = if cfg!(test) { 64 } else { 1 << 16 };
 /// The memory of a slot or a range, with its entries in the sets.
 const SLOT_BYTES: usize = 160;
 
@@ -55,7 +53,7 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    pub fn new(cx: Context, state: State) -> Self {
+    pub fn new(cx: Conditions, state: State) -> Self {
         let lines = state.slots().iter().filter_map(|(offset, slot)| Some((slot.key?, *offset))).collect();
         let deferred = state.deferred().iter().map(|(first, range)| (range.earliest_ms, *first)).collect();
         let offsets = Vec::from_iter(state.slots().keys().copied());
@@ -85,7 +83,7 @@ impl Window {
     }
 
     /// Adds a record that was just read.
-    pub fn admit(&mut self, cx: Context, offset: u64, slot: Slot) {
+    pub fn admit(&mut self, cx: Conditions, offset: u64, slot: Slot) {
         self.state.put(offset, Some(slot));
         self.lines.extend(slot.key.map(|key| (key, offset)));
         self.sort(cx, offset, slot);
@@ -104,13 +102,13 @@ impl Window {
         self.wants_write = true;
     }
 
-    fn place(&mut self, cx: Context, offset: u64) {
+    fn place(&mut self, cx: Conditions, offset: u64) {
         if let Some(&slot) = self.state.slots().get(&offset).filter(|_| !self.held.contains_key(&offset)) {
             self.sort(cx, offset, slot);
         }
     }
 
-    fn sort(&mut self, cx: Context, offset: u64, slot: Slot) {
+    fn sort(&mut self, cx: Conditions, offset: u64, slot: Slot) {
         match slot {
             Slot { death: Some(_), .. } => self.dying.insert(offset),
             Slot { key: Some(key), .. } if self.first_of(key) != Some(offset) => self.blocked.insert(offset),
@@ -128,7 +126,7 @@ impl Window {
         self.wants_write = false;
     }
 
-    pub fn on_stored(&mut self, cx: Context) {
+    pub fn on_stored(&mut self, cx: Conditions) {
         for then in std::mem::take(&mut self.writing) {
             match then {
                 Then::Place(offset) => self.place(cx, offset),
@@ -143,7 +141,7 @@ impl Window {
     }
 
     /// Makes the records ready whose time has come. Returns the time of the next one.
-    pub fn wake(&mut self, cx: Context) -> Option<i64> {
+    pub fn wake(&mut self, cx: Conditions) -> Option<i64> {
         while let Some((_, offset)) = self.resting.first().copied().filter(|(due, _)| *due <= cx.wall_ms) {
             self.resting.pop_first();
             self.ready.insert(offset);
@@ -218,7 +216,7 @@ impl Window {
     }
 
     /// Ends a delivery that has not succeeded.
-    fn fail(&mut self, cx: Context, terms: &Terms, offset: u64, death: Option<Death>, backs_off: bool) {
+    fn fail(&mut self, cx: Conditions, terms: &Terms, offset: u64, death: Option<Death>, backs_off: bool) {
         self.unlock(offset);
         let (mut slot, settings) = (self.state.slots()[&offset], &terms.settings);
         slot.attempts = slot.attempts.saturating_add(1);
@@ -237,7 +235,7 @@ impl Window {
 
     pub fn settle(
         &mut self,
-        cx: Context,
+        cx: Conditions,
         terms: &Terms,
         worker: u64,
         verdicts: &[Verdict],
@@ -287,7 +285,7 @@ impl Window {
     }
 
     /// Ends the locks that have expired, and those of a worker that has gone. Returns when the next one expires.
-    pub fn expire(&mut self, cx: Context, terms: &Terms, gone: Option<u64>) -> Option<Instant> {
+    pub fn expire(&mut self, cx: Conditions, terms: &Terms, gone: Option<u64>) -> Option<Instant> {
         let is_over = |lock: &Lock| lock.until <= cx.now || Some(lock.worker) == gone;
         let over =
             self.held.iter().filter(|(_, lock)| is_over(lock)).map(|(offset, lock)| (*offset, lock.worker));

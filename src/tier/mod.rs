@@ -10,7 +10,8 @@
 mod cache;
 mod chain;
 mod claim;
-mod format;
+#[doc(hidden)]
+pub mod format;
 mod keeper;
 mod manifests;
 mod numbers;

@@ -10,7 +10,7 @@ use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::Durability;
 
 use crate::disk::{Crash, DiskConfig};
-pub use crate::features::Features;
+pub use crate::features::{AppFeatures, Features};
 use crate::rng::Rng;
 use crate::world::Fault;
 
@@ -93,6 +93,7 @@ pub struct Config {
     /// records, transaction state and consumer offsets.
     pub transactions: bool,
     pub features: Features,
+    pub apps: AppFeatures,
     /// Faults to inject at fixed times, for tests of a specific scenario.
     /// The random faults enabled in `features` are injected as well.
     pub script: Vec<(Duration, Fault)>,
@@ -204,6 +205,7 @@ impl Config {
             groups: false,
             transactions: false,
             features,
+            apps: AppFeatures::default(),
             script: Vec::new(),
             crash_at: None,
             rot: false,
@@ -215,6 +217,15 @@ impl Config {
             allows_loss: false,
             outdated: None,
         }
+    }
+
+    pub fn has_apps(&self) -> bool {
+        self.apps != AppFeatures::default()
+    }
+
+    /// Returns the partition's entry of `topics`. The topics of applications have none.
+    pub fn topic(&self, partition: PartitionId) -> Option<&Topic> {
+        self.topics.get(usize::try_from(partition.topic.0).ok()? - 1)
     }
 
     /// Whether faults aim at marks. Such a run also checks the replicas of the topics that transactions use.
@@ -258,7 +269,8 @@ impl Config {
     /// Whether the ordinary producers and consumers use this partition.
     /// They do not use the topics reserved for consumer groups and transactions.
     pub fn is_for_clients(&self, partition: PartitionId) -> bool {
-        !(self.groups || self.transactions) || partition.topic.0 <= self.client_topics() as u128
+        !(self.groups || self.transactions || self.has_apps())
+            || partition.topic.0 <= self.client_topics() as u128
     }
 
     /// Returns the number of topics for ordinary, non-transactional producers. These topics come first in `topics`.

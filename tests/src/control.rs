@@ -310,7 +310,7 @@ impl ScriptedControl {
     /// ignore. The delta unassigns all partitions, so a shard that applies it loses them.
     fn repeat_old<W: Wire>(&self, partitions: Vec<PartitionId>, cx: &mut Cx<'_, W>) {
         let revision = Revision(cx.rng.below(self.metadata.revision.0) + 1);
-        let view = cx.wire.view(&Arc::new(Metadata { revision, partitions: BTreeMap::new() }));
+        let view = cx.wire.view(&Arc::new(Metadata { revision, ..Metadata::default() }));
         for shard in self.shard_ids().filter(|s| self.shards[usize::from(s.0)].ready && !self.stopping) {
             let (view, unassign) = (view.clone(), partitions.clone());
             cx.out.push((0, shard, FromControl::Delta { revision, view, assign: Vec::new(), unassign }));

@@ -3,15 +3,15 @@
 use crate::rng::Rng;
 
 macro_rules! features {
-    ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        /// The kinds of events that may happen in a run.
+    ($(#[$about:meta])* $set:ident: $($(#[$doc:meta])* $name:ident),* $(,)?) => {
+        $(#[$about])*
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-        pub struct Features {
+        pub struct $set {
             $($(#[$doc])* pub $name: bool,)*
         }
 
-        impl Features {
-            const ALL: Self = Self { $($name: true,)* };
+        impl $set {
+            pub const ALL: Self = Self { $($name: true,)* };
 
             /// Returns a random subset of the enabled features. Each stays enabled with probability 1/2.
             pub fn swarm(self, rng: &mut Rng) -> Self {
@@ -28,6 +28,8 @@ macro_rules! features {
 }
 
 features! {
+    /// The kinds of events that may happen in a run.
+    Features:
     /// The process of a node is killed. The disk keeps everything that the kernel had accepted.
     kill,
     /// A node loses power, and with it data that is not synced.
@@ -97,6 +99,31 @@ features! {
     isr_wide,
     /// Old metadata deltas arrive again.
     stale_deltas,
+}
+
+features! {
+    /// What runs on a cluster beside producers and consumers, and what happens to it.
+    AppFeatures:
+    services,
+    queues,
+    bucket,
+    /// The producers of queues and tiered topics use transactions, and abort some.
+    aborts,
+    /// Clients abort transactions in topics that are not theirs, and delete, grow and configure topics.
+    meddling,
+    /// Leaders are replaced without hearing of it.
+    deposals,
+    /// A node is removed and joins again, or gets a new disk.
+    membership,
+    /// After the faults, the clients must get on while one node stays down.
+    minority_down,
+    /// Calls and their answers are lost, or arrive after their sender has given up.
+    late_messages,
+    skewed_clocks,
+    /// The bucket fails, delays and repeats requests, and damages downloads.
+    bad_bucket,
+    /// A tiered topic has unclean elections.
+    unclean,
 }
 
 impl Features {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use highwater::metadata::request::{self, Request};
 use highwater_shards::front::{CloseReason, Cx, Front};
 use highwater_shards::ids::{
     Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, Revision, ShardId, TopicId,
@@ -82,8 +83,8 @@ impl Wire for SimWire {
         metadata.clone()
     }
 
-    fn answer(&self, (): (), producer: ProducerId) -> ProducerId {
-        producer
+    fn answer(&self, _: Request, producer: ProducerId) -> request::Reply {
+        request::Reply::NewProducerId(Ok((producer, ProducerEpoch(0))))
     }
 
     fn encode(&self, call: &Call, correlation: u32) -> Bytes {
@@ -157,8 +158,8 @@ impl Wire for SimWire {
 impl Front for SimFront {
     type Session = SimSession;
     type View = Arc<Metadata>;
-    type Request = ();
-    type Reply = ProducerId;
+    type Request = Request;
+    type Reply = request::Reply;
 
     fn open(&mut self, _: &mut Cx<'_, Self>, _: SocketAddr) -> SimSession {
         SimSession::default()
@@ -174,7 +175,7 @@ impl Front for SimFront {
         session.next_token += 1;
         let mut slot = Slot { token, correlation, state: State::Asked };
         if kind == NEW_PRODUCER {
-            cx.ask(token, ());
+            cx.ask(token, Request::NewProducerId);
             session.slots.push_back(slot);
             return;
         }
@@ -271,10 +272,19 @@ impl Front for SimFront {
         session.flush(cx);
     }
 
-    fn on_reply(&mut self, cx: &mut Cx<'_, Self>, session: &mut SimSession, token: Token, reply: ProducerId) {
+    fn on_reply(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut SimSession,
+        token: Token,
+        reply: request::Reply,
+    ) {
+        let request::Reply::NewProducerId(Ok((id, _))) = reply else {
+            unreachable!("refused requests are repeated")
+        };
         let Some(at) = session.find(token) else { return };
         let correlation = session.slots[at].correlation;
-        let reply = answered(correlation, NEW_PRODUCER, |out| out.put_u64(reply.0), Vec::new());
+        let reply = answered(correlation, NEW_PRODUCER, |out| out.put_u64(id.0), Vec::new());
         session.slots[at].state = State::Ready(reply);
         session.flush(cx);
     }
@@ -301,7 +311,7 @@ impl Front for SimFront {
     }
 
     fn local_shard(view: &Arc<Metadata>, partition: PartitionId) -> Option<ShardId> {
-        view.partitions.get(&partition).map(|p| p.0)
+        view.partitions.get(&partition).map(|p| p.0).or_else(|| view.image.local_shard(partition))
     }
 }
 

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use highwater_shards::marks::{self, Branch};
 use highwater_sim::args::{self, Words, number};
 use highwater_sim::checkers::Violation;
-use highwater_sim::cluster::config::AIMED_FROM;
+use highwater_sim::cluster::config::{AIMED_FROM, SWARM_FROM};
+use highwater_sim::config::AppFeatures;
 use highwater_sim::run::{Job, Node};
 use highwater_sim::{controls, logs, rafts};
 
@@ -30,6 +31,8 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
                  metadata log; raft: the Raft group of the metadata, on openraft and redb; cluster: nodes that
                  replicate, with all their shards and control planes
                  (default: sim for two seeds, kafka for the next two, and so on)
+  --with A,B     only those of the seeds that have drawn these features, such as services, queues, bucket
+                 (for seeds of a cluster from 549755813888)
   --allow-loss   go on when acknowledged records are lost, and check only that what a replica knew as
                  committed is kept or set aside (for seeds of a cluster that aim at marks)
   --keep-going   run the other seeds after one has failed
@@ -45,6 +48,8 @@ struct Args {
     at_least: Duration,
     swarm: Option<bool>,
     node: Option<String>,
+    /// Only seeds with these of [`AppFeatures`] run.
+    with: Vec<String>,
     allows_loss: bool,
     keeps_going: bool,
     jobs: usize,
@@ -136,6 +141,7 @@ fn parse() -> Result<Args, String> {
         at_least: Duration::ZERO,
         swarm: None,
         node: None,
+        with: Vec::new(),
         allows_loss: false,
         keeps_going: false,
         jobs: cores,
@@ -171,6 +177,13 @@ fn parse() -> Result<Args, String> {
                 }
                 args.node = Some(name);
             }
+            "--with" => {
+                args.with = words.value()?.split(',').map(str::to_owned).collect();
+                let known = AppFeatures::ALL.names();
+                if !args.with.iter().all(|name| known.contains(&name.as_str())) {
+                    return Err(format!("--with takes some of {}", known.join(",")));
+                }
+            }
             "--allow-loss" => args.allows_loss = true,
             "--keep-going" => args.keeps_going = true,
             "--trace" => args.trace = true,
@@ -183,8 +196,15 @@ fn parse() -> Result<Args, String> {
     if args.trace && !args.is_one() {
         return Err("--trace is for one seed".to_owned());
     }
-    if args.allows_loss && (args.node.as_deref() != Some("cluster") || args.first < AIMED_FROM) {
-        return Err(format!("--allow-loss is for --node cluster with seeds from {AIMED_FROM}"));
+    if !args.with.is_empty() && (args.node.as_deref() != Some("cluster") || args.first < SWARM_FROM) {
+        return Err(format!("--with is for --node cluster with seeds from {SWARM_FROM}"));
+    }
+    if args.allows_loss
+        && (args.node.as_deref() != Some("cluster") || !(AIMED_FROM..SWARM_FROM).contains(&args.first))
+    {
+        return Err(format!(
+            "--allow-loss is for --node cluster with seeds from {AIMED_FROM} to {SWARM_FROM}"
+        ));
     }
     Ok(args)
 }
@@ -198,6 +218,11 @@ impl Args {
     /// (`--seconds`) has passed since `began`.
     fn wants(&self, seed: u64, began: Instant) -> bool {
         seed < self.end || began.elapsed() < self.at_least
+    }
+
+    fn is_chosen(&self, seed: u64) -> bool {
+        let Task::Nodes(job) = self.task(seed) else { return true };
+        self.with.iter().all(|name| job.config().apps.names().contains(&name.as_str()))
     }
 
     fn task(&self, seed: u64) -> Task {
@@ -233,7 +258,8 @@ fn main() -> ExitCode {
     }));
     let began = Instant::now();
     if let (true, Task::Nodes(job)) = (args.is_one(), args.task(args.first)) {
-        println!("features: {}", job.config().features.names().join(" "));
+        let config = job.config();
+        println!("features: {}", [config.features.names(), config.apps.names()].concat().join(" "));
     }
     let next = AtomicU64::new(args.first);
     let failed = AtomicBool::new(false);
@@ -244,6 +270,9 @@ fn main() -> ExitCode {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if !args.wants(seed, began) {
                 break;
+            }
+            if !args.is_chosen(seed) {
+                continue;
             }
             let task = args.task(seed);
             RUNNING.set(Some(task));

@@ -18,6 +18,8 @@ pub fn index_of(node: NodeId) -> usize {
 #[derive(Clone, Copy, Debug)]
 pub struct Standing {
     pub up: bool,
+    /// Whether an operator keeps it from starting.
+    pub is_kept_down: bool,
     /// Number of the node's incarnation, counted from 1.
     pub life: u32,
     /// Start of this incarnation.
@@ -42,6 +44,7 @@ impl Net {
     pub fn new(nodes: usize) -> Self {
         let down = Standing {
             up: false,
+            is_kept_down: false,
             life: 0,
             born: Instant::ZERO,
             uptime: Duration::ZERO,
@@ -53,6 +56,13 @@ impl Net {
             cuts: vec![vec![0; ways]; ways],
             lags: vec![vec![Duration::ZERO; ways]; ways],
         }
+    }
+
+    /// Like `clone_from`, which would allocate if it were derived.
+    pub fn copy_from(&mut self, other: &Self) {
+        self.nodes.clone_from(&other.nodes);
+        self.cuts.clone_from(&other.cuts);
+        self.lags.clone_from(&other.lags);
     }
 
     pub fn len(&self) -> usize {

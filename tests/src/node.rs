@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use highwater::kafka::Kafka;
+use highwater_shards::front::Front;
 use highwater_shards::log::journal::JournalConfig;
 use highwater_shards::log::reader::ReaderConfig;
 use highwater_shards::log::storage::StorageConfig;
@@ -52,7 +53,7 @@ impl Builder for KafkaBuilder {
 
 /// Returns the configuration of a shard, with limits so small that
 /// runs reach them. The limits are the same for all shards of a run.
-pub fn shard_config<F>(plan: &Plan<'_, F>) -> ShardConfig {
+pub fn shard_config<F: Front>(plan: &Plan<'_, F>) -> ShardConfig {
     let config = plan.config;
     let mut r = Rng::new(config.seed, "shard config", 0);
     let batch_bytes_max = config.batch_bytes_max as usize;

@@ -5,17 +5,18 @@ use std::collections::BTreeMap;
 use highwater_shards::front::Front;
 use highwater_shards::handoff::Homes;
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
-use highwater_shards::mail::{Assignment, FromControl, ToControl};
+use highwater_shards::mail::{Answer, Assignment, FromControl, ToControl, Token};
 use highwater_shards::marks::Branch;
+use highwater_shards::shard::BoxedHost;
 use highwater_shards::time::Instant;
 
 use crate::checkers::Verdict;
 use crate::config::Config;
 use crate::judge::Judge;
-use crate::net::Net;
+use crate::net::{Net, Standing};
 use crate::rng::Rng;
 use crate::wire::Wire;
-use crate::world::{Counts, Upset};
+use crate::world::{Counts, Intervention, Upset};
 
 /// A message from a control plane to a shard.
 pub type ToShard<W> = FromControl<<<W as Wire>::Front as Front>::View, <<W as Wire>::Front as Front>::Reply>;
@@ -38,6 +39,7 @@ pub struct Cx<'a, W: Wire, P: Plane<W>> {
     pub later: &'a mut Vec<(Instant, P::Event)>,
     /// The marks that control planes have reached, each with the index of the node.
     pub marks: &'a mut Vec<(usize, Branch)>,
+    pub interventions: &'a mut Vec<Intervention>,
 }
 
 /// The control planes of all nodes.
@@ -64,6 +66,26 @@ pub trait Plane<W: Wire>: Sized + 'static {
 
     /// Ends the control plane of a node that went down.
     fn down(&mut self, node: usize);
+
+    /// Empties the database of a node that is down.
+    fn replace_disk(&mut self, _node: usize) {}
+
+    /// Returns the host of each shard of a node that starts, or none.
+    fn hosts(&mut self, _node: usize, _: Standing) -> Vec<BoxedHost<W::Front>> {
+        Vec::new()
+    }
+
+    /// Takes a shard's answer to an [`Intervention::Op`].
+    fn on_answer(&mut self, _node: usize, _: ShardId, _: Token, _: Answer) {}
+
+    /// Whether [`Self::work`] is due, because a shard has left something for another thread.
+    fn has_work(&self) -> bool {
+        false
+    }
+
+    fn work(&mut self, _: &mut Cx<'_, W, Self>) -> Verdict {
+        Ok(())
+    }
 
     fn on_said(
         &mut self,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater::metadata::image::Image;
 use highwater_shards::front::Front;
 use highwater_shards::ids::{Offset, PartitionId, ProducerEpoch, ProducerId, Revision, ShardId};
 use highwater_shards::mail::{Acks, Assignment, Locate, PartitionError};
@@ -97,6 +98,8 @@ pub struct ReadSaid {
 pub struct Metadata {
     pub revision: Revision,
     pub partitions: BTreeMap<PartitionId, (ShardId, Assignment)>,
+    /// All of it, in a cluster.
+    pub image: Arc<Image>,
 }
 
 /// Both sides of a client protocol. The server side is a [`Front`], which runs in each shard.

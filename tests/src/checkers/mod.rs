@@ -8,14 +8,17 @@
 pub mod acked;
 pub mod agreement;
 pub mod answered;
+pub mod batches;
 pub mod committed;
 pub mod content;
 pub mod deletions;
 pub mod high_watermark;
+pub mod histories;
 pub mod leaders;
 pub mod liveness;
 pub mod maximal_isr;
 pub mod order;
+pub mod queues;
 pub mod revisions;
 pub mod survivors;
 pub mod tables;

@@ -7,7 +7,7 @@ use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::{Durability, LogConfig};
 
 pub use crate::config::Config;
-use crate::config::{Damage, Features, Topic};
+use crate::config::{AppFeatures, Damage, Features, Topic};
 use crate::disk::DiskConfig;
 use crate::rng::Rng;
 use crate::world::Fault;
@@ -26,6 +26,10 @@ pub const QUORUM_FROM: u64 = 1 << 36;
 pub const WIDE_FROM: u64 = 1 << 37;
 /// Seeds from this value up aim faults at marks. They combine damage, compaction, transactions and commit by quorum.
 pub const AIMED_FROM: u64 = 1 << 38;
+
+/// Seeds from this value up draw all of the above, and each of [`AppFeatures`]. The ranges below it stay as they are, since
+/// scenarios and planted bugs name their seeds.
+pub const SWARM_FROM: u64 = 1 << 39;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -57,18 +61,19 @@ pub fn with(seed: u64, features: Features) -> Config {
     let r = &mut r;
     let small = |r: &mut Rng, range: Range<u64>| u32::try_from(r.range(range)).expect("small");
     let (us, ms) = (Duration::from_micros, Duration::from_millis);
-    let aims = seed >= AIMED_FROM;
-    let quorum = if aims { r.chance(400) } else { seed >= QUORUM_FROM };
+    let is_swarm = seed >= SWARM_FROM;
+    let aims = if is_swarm { r.chance(150) } else { seed >= AIMED_FROM };
+    let quorum = if aims || is_swarm { r.chance(400) } else { seed >= QUORUM_FROM };
     let workloads =
         [0, 0, 0, 0, 0, 0, GROUPS_FROM, TRANSACTIONS_FROM, DAMAGE_FROM, DAMAGE_FROM, FORGETTING_FROM];
-    let workload = match (aims, quorum) {
+    let workload = match (aims, quorum || is_swarm) {
         (true, _) => *r.pick(&[DAMAGE_FROM, FORGETTING_FROM, FORGETTING_FROM, FORGETTING_FROM]),
         (false, true) => *r.pick(&workloads),
         (false, false) => seed,
     };
     let forgets = workload >= FORGETTING_FROM;
     let damages = workload >= DAMAGE_FROM && (!forgets || r.chance(if aims { 650 } else { 400 }));
-    let nodes = (*r.pick(&[2, 3, 3, 3, 3, 4, 5])).max(if damages || aims { 3 } else { 2 });
+    let nodes = (*r.pick(&[2, 3, 3, 3, 3, 4, 5])).max(if damages || aims || is_swarm { 3 } else { 2 });
     let shards = (0..nodes).map(|_| *r.pick(&[1, 1, 2, 3])).collect();
     // A topic with `Durability::Replicated` may lose records if as many nodes as its minimum ISR lose
     // unflushed records at the same time. So it needs a minimum of 2, and its run has fewer crashes at a time.
@@ -152,6 +157,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         value_max: *r.pick(&[16, 100, 1000, 6000]),
         batch_records_max: *r.pick(&[1, 3, 10]),
         features,
+        apps: AppFeatures::default(),
         script: Vec::new(),
         crash_at: None,
         rot: false,
@@ -164,11 +170,41 @@ pub fn with(seed: u64, features: Features) -> Config {
         outdated: None,
     };
     let config = if quorum { with_quorum(config, r) } else { config };
-    let config = if (groups || transactions) && !r.chance(100) { with_few_records(config) } else { config };
+    let config = if (groups || transactions || is_swarm) && !r.chance(100) {
+        with_few_records(config)
+    } else {
+        config
+    };
     let config = if damages { with_damage(config, r) } else { config };
-    let config = if quorum && !config.repairs() { with_majorities(config) } else { config };
+    let config = if quorum && !config.repairs() && !is_swarm { with_majorities(config) } else { config };
     let config = if forgets { with_deletions(config) } else { config };
-    if aims { with_aims(config, r) } else { config }
+    let config = if aims { with_aims(config, r) } else { config };
+    if is_swarm { with_apps(config, r) } else { config }
+}
+
+fn with_apps(mut config: Config, r: &mut Rng) -> Config {
+    let mut apps = AppFeatures::default();
+    while !(apps.services || apps.queues || apps.bucket) {
+        apps = AppFeatures::ALL.swarm(r);
+    }
+    // An absence needs all other nodes, and damage is within the budget only with three replicas.
+    apps.membership &= !config.absences;
+    apps.unclean &= apps.bucket && config.damage.is_none() && r.chance(400);
+    // Applications get far only in a cluster that is left alone for a while.
+    if r.chance(700) {
+        config.fault_every = Duration::from_millis(200)..Duration::from_secs(3);
+        (config.storm, config.relieve_every) = (false, None);
+    }
+    // With a long lease, a deposed leader outlasts its successor's first steps.
+    let longer = Duration::from_millis(*r.pick(&[0, 200, 1000]));
+    Config {
+        apps,
+        session: config.session + longer,
+        lag_max: config.lag_max + longer * 5 / 4,
+        peace: config.peace + longer,
+        duration: config.duration.max(Duration::from_secs(4)),
+        ..config
+    }
 }
 
 fn with_aims(mut config: Config, r: &mut Rng) -> Config {
@@ -244,7 +280,7 @@ fn with_deletions(mut config: Config) -> Config {
 impl Config {
     /// Whether shards repair their logs. Their files are then so small that a run fills several.
     pub fn repairs(&self) -> bool {
-        self.damage.is_some() || self.forgets
+        self.damage.is_some() || self.forgets || self.has_apps()
     }
 
     /// Returns the settings of a partition's log. In a run that forgets, the topic that transactions write to has two

@@ -6,8 +6,10 @@
 //! - [`plane`] defines the messages between control planes and shards
 //! - [`groups`] simulates consumer groups
 //! - [`transactions`] simulates transactional clients
+//! - [`apps`] runs services, queues and tiered storage, and changes the membership
 //! - [`judge`] checks client responses and replica contents against the invariants
 
+pub mod apps;
 pub mod config;
 pub mod controls;
 pub mod groups;
@@ -22,6 +24,7 @@ use highwater_shards::log::journal::OnDamage;
 use highwater_shards::log::storage::Owned;
 use highwater_shards::log::storage::budgets::Budgets;
 use highwater_shards::shard::{Fairness, Shard, ShardConfig};
+use highwater_shards::tier::Histories;
 
 use crate::front::{SimFront, SimWire};
 pub use crate::net::{index_of, node_id};
@@ -50,6 +53,11 @@ impl Builder for ClusterBuilder {
         let make = |config: ShardConfig| {
             let budgets = plan.budgets.get_or_insert_with(|| Budgets::new(shards, config.storage.clone()));
             Shard::new(config, plan.front)
+                .with_host(plan.host)
+                .with_histories(Histories {
+                    of: |view, partition| view.image.tiered(partition),
+                    changed: |old, new| new.image.histories_changed_since(&old.image),
+                })
                 .with_homes(plan.homes)
                 .with_budgets(budgets)
                 .with_moves(true, false)

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use highwater::metadata::image::Image;
 use highwater::metadata::request::Reply;
+use highwater::metadata::topic_config::{TopicDefaults, partition_config};
 use highwater_shards::ids::PartitionId;
-use highwater_shards::mail::{Assignment, FromControl, PartitionConfig};
+use highwater_shards::mail::{Assignment, FromControl, LogConfig, PartitionConfig};
 
 use super::config::Config;
 use super::controls::Planes;
@@ -17,11 +18,19 @@ pub type ToShard = plane::ToShard<SimWire>;
 pub type FromShard = plane::FromShard<SimWire>;
 pub type Cx<'a> = plane::Cx<'a, SimWire, Planes>;
 
-/// Returns a partition's assignment from `image`, with the topic settings from `config`.
-/// Returns `None` if `image` lacks the partition or `config` lacks the topic.
+/// Returns a partition's assignment from `image`, with the topic settings from `config` if that has them.
 pub fn assignment(image: &Image, id: PartitionId, config: &Config) -> Option<Assignment> {
     let state = image.partition(id)?;
-    let made = config.topics.get(usize::try_from(id.topic.0).ok()? - 1)?;
+    let config = match config.topic(id) {
+        Some(made) => PartitionConfig {
+            durability: made.durability,
+            isr_min: made.isr_min,
+            batch_bytes_max: config.batch_bytes_max,
+            log: config.log(id),
+            ..PartitionConfig::default()
+        },
+        None => partition_config(image.topic_by_id(id.topic)?, image, &TopicDefaults::default()),
+    };
     Some(Assignment {
         partition: id,
         leader: state.leader,
@@ -29,20 +38,16 @@ pub fn assignment(image: &Image, id: PartitionId, config: &Config) -> Option<Ass
         partition_epoch: state.partition_epoch,
         replicas: state.replicas.clone(),
         isr: state.isr.clone(),
-        config: PartitionConfig {
-            durability: made.durability,
-            isr_min: made.isr_min,
-            batch_bytes_max: config.batch_bytes_max,
-            log: config.log(id),
-            ..PartitionConfig::default()
-        },
+        config,
     })
 }
 
-fn simplified(view: &Image, config: &Config) -> Arc<Metadata> {
+fn simplified(view: &Arc<Image>, config: &Config) -> Arc<Metadata> {
     let local = view.local_shards();
-    let partitions = local.filter_map(|(id, shard)| Some((id, (shard, assignment(view, id, config)?))));
-    Arc::new(Metadata { revision: view.revision, partitions: partitions.collect() })
+    let partitions = local.filter_map(|(id, shard)| {
+        Some((id, (shard, config.topic(id).and_then(|_| assignment(view, id, config))?)))
+    });
+    Arc::new(Metadata { revision: view.revision, partitions: partitions.collect(), image: Arc::clone(view) })
 }
 
 /// Converts a control plane message for delivery to a simulated shard.
@@ -52,7 +57,19 @@ pub fn translated(message: FromControl<Arc<Image>, Reply>, config: &Config) -> T
         FromControl::Delta { revision, view, mut assign, unassign } => {
             if config.repairs() {
                 // A topic's settings do not go as low.
-                assign.iter_mut().for_each(|a| a.config.log = config.log(a.partition));
+                for Assignment { partition, config: PartitionConfig { log, .. }, .. } in &mut assign {
+                    *log = match config.topic(*partition) {
+                        Some(_) => config.log(*partition),
+                        None => LogConfig {
+                            segment_bytes: if log.retention_bytes.is_some() || log.compact {
+                                600
+                            } else {
+                                5000
+                            },
+                            ..*log
+                        },
+                    };
+                }
             }
             FromControl::Delta { revision, view: simplified(&view, config), assign, unassign }
         }
@@ -69,6 +86,6 @@ pub fn translated(message: FromControl<Arc<Image>, Reply>, config: &Config) -> T
         FromControl::Stats { id } => FromControl::Stats { id },
         FromControl::Op { number, partition, op } => FromControl::Op { number, partition, op },
         FromControl::Stop { deadline } => FromControl::Stop { deadline },
-        FromControl::Reply { .. } => unreachable!("replies are translated by the caller"),
+        FromControl::Reply { conn, token, reply } => FromControl::Reply { conn, token, reply },
     }
 }

@@ -23,6 +23,7 @@ pub struct Host {
     pub id: NodeId,
     /// Number of the node's incarnation, which grows with each start.
     pub life: u32,
+    disk: DiskId,
     /// The node's control plane; `None` while the node is down.
     pub control: Option<Control>,
     pub ready: bool,
@@ -79,6 +80,7 @@ impl Host {
         Self {
             id,
             life: 0,
+            disk: DiskId(u128::from(id.0) + 100),
             control: None,
             ready: false,
             stopping: false,
@@ -107,7 +109,7 @@ impl Host {
         let register = RegisterNode {
             node: self.id,
             incarnation: Incarnation(u64::from(self.life)),
-            disk: DiskId(u128::from(self.id.0) + 100),
+            disk: self.disk,
             client: Endpoint { host: format!("node-{}", self.id), port: 9092 },
             clean_stop: self.clean,
             feature_level: settings.feature_level,
@@ -123,6 +125,16 @@ impl Host {
             seed,
         };
         self.control = Some(Control::new(config, image).with_arrivals(self.arrivals.clone()));
+    }
+
+    /// Has the node start next time with nothing but a snapshot of the metadata.
+    pub fn replace_disk(&mut self, oracle: &Oracle) {
+        *self = Self {
+            life: self.life,
+            disk: DiskId(self.disk.0 + 100),
+            applied: oracle.len(),
+            ..Self::new(self.id)
+        };
     }
 
     pub fn homes(&self) -> Homes {

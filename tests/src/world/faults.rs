@@ -212,19 +212,25 @@ impl<B: Builder> World<B> {
     /// - All nodes must be serving, with all replicas in sync.
     /// - No node may have a crash or a fatal disk error pending.
     fn may_lose_memory(&self) -> bool {
-        !self.config.is_frugal()
-            || (self.plane.is_whole()
-                && (0..self.config.nodes).all(|n| {
-                    self.ready(n).next().is_some()
-                        && self.nodes[n].doom.is_none()
-                        && !self.nodes[n].fatal_expected
-                }))
+        !self.config.is_frugal() || self.is_unharmed()
+    }
+
+    pub(super) fn is_unharmed(&self) -> bool {
+        let may_fail = |n: usize| {
+            self.nodes[n].doom.is_some() || (self.nodes[n].fatal_expected && self.phase == Phase::Faults)
+        };
+        self.plane.is_whole()
+            && (0..self.config.nodes).all(|n| self.ready(n).next().is_some() && !may_fail(n))
     }
 
     pub(super) fn inflict(&mut self, fault: Fault) -> Verdict {
-        self.trace.note(self.now, &format!("fault: {fault:?}"));
         let lasts = self.config.fault_lasts.clone();
         let lasts = self.dice.fault.between(lasts.start, lasts.end);
+        self.inflict_for(fault, lasts)
+    }
+
+    pub(super) fn inflict_for(&mut self, fault: Fault, lasts: Duration) -> Verdict {
+        self.trace.note(self.now, &format!("fault: {fault:?}"));
         let soon = self.trace.events() + self.dice.fault.below(100);
         match fault {
             Fault::Crash(node, crash) => {

@@ -15,6 +15,7 @@ mod counts;
 mod damage;
 mod faults;
 mod homes;
+mod interventions;
 mod links;
 mod nodes;
 mod remains;
@@ -23,12 +24,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_shards::front::Front;
 use highwater_shards::handoff::Homes;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId};
 use highwater_shards::log::disk::OpNo;
 use highwater_shards::log::storage::budgets::Budgets;
 use highwater_shards::mail::ShardMail;
-use highwater_shards::shard::{Machine, Shard};
+use highwater_shards::shard::{BoxedHost, Machine, Shard};
 use highwater_shards::time::Instant;
 
 use crate::auditor::Auditor;
@@ -53,6 +55,7 @@ use aims::{Aimed, Aims};
 pub use counts::{Counts, Outcome};
 use faults::Kind;
 pub use faults::{Fault, Upset};
+pub use interventions::Intervention;
 use nodes::Node;
 
 /// Maximum number of shard inputs and outputs in one run. Exceeding this limit indicates an endless loop.
@@ -80,14 +83,14 @@ type PlaneEvent<B> = <<B as Builder>::Plane as Plane<<B as Builder>::Wire>>::Eve
 type JudgeOf<B> = <<B as Builder>::Plane as Plane<<B as Builder>::Wire>>::Judge;
 
 /// The parameters with which a shard is built when its node starts.
-#[derive(Debug)]
-pub struct Plan<'a, F> {
+pub struct Plan<'a, F: Front> {
     pub config: &'a Config,
     pub node: usize,
     pub shard: ShardId,
     /// Seed for the shard's own randomness.
     pub seed: u64,
     pub front: F,
+    pub host: Option<BoxedHost<F>>,
     pub homes: Arc<Homes>,
     /// What the node's shards share, once the first has made it.
     pub budgets: &'a mut Option<Budgets>,
@@ -143,6 +146,7 @@ enum Event<B: Builder> {
     Absence,
     Undo(Fault),
     Restart(usize),
+    TakeDown(usize),
     Stop(usize, u32),
     /// The node hands over all its leaderships to other nodes.
     Relieve(usize),
@@ -361,11 +365,18 @@ impl<B: Builder> World<B> {
                 self.crash(node, crash);
             }
         }
+        if self.plane.has_work() {
+            self.with_plane(|plane, cx| plane.work(cx))?;
+        }
         if self.trace.events() > EVENTS_MAX {
             return Err(broken(liveness::NAME, "the nodes go round in circles"));
         }
         if self.phase != Phase::Faults
-            && self.now > self.healed_at + liveness::bound(self.config.groups || self.config.transactions)
+            && self.now
+                > self.healed_at
+                    + liveness::bound(
+                        self.config.groups || self.config.transactions || self.config.has_apps(),
+                    )
         {
             return Err(liveness::stuck(&self.what_is_open()));
         }
@@ -411,6 +422,7 @@ impl<B: Builder> World<B> {
             Event::Relieve(node) => return self.relieve(node),
             Event::RelieveAny => return self.relieve_any(),
             Event::HandOver => return self.hand_over(),
+            Event::TakeDown(node) => self.take_down(node),
             Event::Heal => return self.heal(),
         }
         Ok(())
@@ -426,7 +438,7 @@ impl<B: Builder> World<B> {
         &mut self,
         call: impl FnOnce(&mut B::Plane, &mut Cx<'_, B::Wire, B::Plane>) -> Verdict,
     ) -> Verdict {
-        let mut marks = Vec::new();
+        let (mut marks, mut interventions) = (Vec::new(), Vec::new());
         let mut cx = Cx {
             now: self.now,
             config: &self.config,
@@ -437,6 +449,7 @@ impl<B: Builder> World<B> {
             out: &mut self.tells,
             later: &mut self.later,
             marks: &mut marks,
+            interventions: &mut interventions,
         };
         call(&mut self.plane, &mut cx)?;
         for (node, mark) in marks {
@@ -453,6 +466,7 @@ impl<B: Builder> World<B> {
             self.queue.push(at, Event::Shard(node, shard, life, ForShard::Told(told)));
         }
         self.tells = tells;
+        interventions.into_iter().try_for_each(|intervention| self.intervene(intervention))?;
         if self.plane.take_changed() {
             if let Some(truth) = self.plane.truth() {
                 self.judge.on_truth(truth)?;
@@ -460,7 +474,7 @@ impl<B: Builder> World<B> {
             self.partitions.clear();
             self.partitions.extend(self.plane.partitions(&self.config));
             self.watched = match self.plane.truth().filter(|_| self.config.aims()) {
-                Some(truth) => truth.keys().copied().collect(),
+                Some(truth) => truth.keys().copied().filter(|id| self.config.topic(*id).is_some()).collect(),
                 None => self.partitions.clone(),
             };
         }

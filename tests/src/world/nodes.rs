@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use highwater_shards::ids::{ConnId, ShardId};
 use highwater_shards::log::storage::claims::check_homes;
-use highwater_shards::mail::{FromControl, ToControl};
+use highwater_shards::mail::{FromControl, ShardMail, ToControl};
 use highwater_shards::shard::{FatalReason, Input, Machine, Output};
 use highwater_shards::time::Instant;
 
 use super::faults::Kind;
+use super::interventions::THREADS;
 use super::{Builder, Dial, Event, ForShard, FrontOf, Phase, Place, Plan, World};
 use crate::checkers::{Verdict, broken, liveness};
 use crate::clocks;
@@ -280,6 +281,9 @@ impl<B: Builder> World<B> {
                 let at = host.said.arrival(at);
                 self.queue.push(at, Event::Shard(node, shard, life, ForShard::Said));
             }
+            Output::Mail { to: THREADS, mail: ShardMail::Answer { token, answer, .. } } => {
+                self.plane.on_answer(node, shard, token, answer)
+            }
             Output::Mail { to, mail } => {
                 let at = self.now + self.dice.mail.tailed(&self.config.mail);
                 let at = self.host(node, shard).mail[usize::from(to.0)].arrival(at);
@@ -356,7 +360,10 @@ impl<B: Builder> World<B> {
     }
 
     pub(super) fn restart(&mut self, node: usize) -> Verdict {
-        if self.net.node(node).up || self.absence.as_ref().is_some_and(|absence| absence.node == node) {
+        if self.net.node(node).up
+            || self.net.node(node).is_kept_down
+            || self.absence.as_ref().is_some_and(|absence| absence.node == node)
+        {
             return Ok(());
         }
         let standing = self.net.node_mut(node);
@@ -380,9 +387,19 @@ impl<B: Builder> World<B> {
             check_homes(homes, self.config.shards[node], &mut self.nodes[node], replicas)
         });
         let homes = Arc::new(homes.unwrap_or_default());
+        let mut hosts = self.plane.hosts(node, *self.net.node(node)).into_iter();
         for shard in self.shards(node) {
             let (seed, front, homes) = (self.dice.machine.draw(), self.wire.front(), Arc::clone(&homes));
-            let plan = Plan { config: &self.config, node, shard, seed, front, homes, budgets: &mut budgets };
+            let plan = Plan {
+                config: &self.config,
+                node,
+                shard,
+                seed,
+                front,
+                host: hosts.next(),
+                homes,
+                budgets: &mut budgets,
+            };
             let mut machine = self.builder.build(plan);
             machine.set_wall_clock(
                 self.net.clock(node, self.now),

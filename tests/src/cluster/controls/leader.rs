@@ -49,6 +49,7 @@ impl Planes {
             && self.oracle.leader.is_some()
             && (0..self.members.len()).all(|node| is_reached(node, cx) && !self.members[node].host.stopping)
             && self.replicas_unrest().is_none()
+            && self.apps.as_ref().is_none_or(|apps| apps.is_over())
             && self.groups.unrest().is_some();
         cx.later.push((cx.now + if self.is_idle { IDLE_STEP } else { self.patience / 3 }, Event::Tick));
         let Some(leader) = self.oracle.leader else {

@@ -18,18 +18,22 @@ use highwater::metadata::image::{FeatureLevel, Incarnation};
 use highwater::metadata::placement::Placement;
 use highwater::metadata::request::{Reply, Request};
 use highwater_shards::handoff::{Homes, Report};
+use highwater_shards::host::GuestId;
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
-use highwater_shards::mail::{Assignment, FromControl, Op, ToControl};
+use highwater_shards::mail::{Answer, Assignment, FromControl, Op, ToControl, Token};
 use highwater_shards::marks;
+use highwater_shards::shard::BoxedHost;
 use highwater_shards::time::Instant;
 
 use self::handoffs::Handoffs;
 use self::leader::is_reached;
+pub use self::operator::{prefer_another, reassign, set};
+use super::apps::{Apps, Effect, OF_APPS};
 use super::config::Config;
 use super::groups::{self, Groups};
 use super::judge::ClusterCheckers;
 use super::plane::{Cx, FromShard, assignment, translated};
-use super::transactions::{OF_CLIENT, Workload};
+use super::transactions::{OF_CLIENT, OF_TRANSACTIONS, Workload};
 use super::{index_of, node_id};
 use crate::checkers::{Verdict, broken};
 use crate::clocks;
@@ -37,7 +41,8 @@ use crate::config::Damage;
 use crate::controls::Counts;
 use crate::controls::host::{self, Host, Settings};
 use crate::controls::oracle::{Oracle, Origin};
-use crate::front::SimWire;
+use crate::front::{SimFront, SimWire};
+use crate::net::Standing;
 use crate::plane::{Plane, Truth};
 use crate::world::{self, Upset};
 
@@ -69,6 +74,7 @@ pub struct Planes {
     handoffs: Handoffs,
     groups: Groups,
     transactions: Workload,
+    apps: Option<Apps>,
 }
 
 #[derive(Debug)]
@@ -110,6 +116,8 @@ pub enum Event {
     Group(groups::Event),
     /// A transactional client's timer fires, and the client acts. The value is the timer's id.
     Transaction(u64),
+    /// A timer of the applications' tasks is due.
+    Apps,
 }
 
 #[derive(Debug)]
@@ -159,16 +167,22 @@ impl Planes {
                 cx.later.push((soon, Event::Arrive { origin: (node, life, proposal), entry }));
             }
             Output::ToShard { shard, message } => match message {
-                FromControl::Reply { conn, token, reply: Reply::NewProducerId(Ok((id, _))) } => {
-                    cx.out.push((node, shard, FromControl::Reply { conn, token, reply: id }));
-                }
-                FromControl::Reply { conn, token, .. } => {
+                FromControl::Reply { conn, token, reply: Reply::NewProducerId(Err(_)) }
+                    if GuestId::at(conn).is_none() =>
+                {
                     // The control plane refused the request of a client session, which is repeated.
                     let message = ToControl::Request { conn, token, request: Request::NewProducerId };
                     let again = host::Event::Input(Input::FromShard { shard, message });
                     cx.later.push((cx.now + self.patience * 2, to_host(node, life, again)));
                 }
-                message => cx.out.push((node, shard, translated(message, cx.config))),
+                message => {
+                    if let (Some(apps), FromControl::Delta { view, .. } | FromControl::Placed(_, view)) =
+                        (&self.apps, &message)
+                    {
+                        apps.on_applied(node, view);
+                    }
+                    cx.out.push((node, shard, translated(message, cx.config)));
+                }
             },
             Output::Keep { id, changes } => keep(node, life, host::Event::Keep(id, changes, Vec::new()), cx),
             Output::KeepWithArrivals { id, changes, arrivals } => {
@@ -190,7 +204,10 @@ impl Planes {
             Output::CallTxn { id, node: to, request } => {
                 self.transactions.call(node, id, index_of(to), request, cx)
             }
-            Output::LocalReply { id, reply } if cx.config.transactions => {
+            Output::LocalReply { id, reply } if id.0 & OF_APPS != 0 => {
+                self.apps.as_ref().expect("they have asked").on_reply(node, id, reply)
+            }
+            Output::LocalReply { id, reply } if id.0 & OF_TRANSACTIONS != 0 => {
                 self.transactions.on_reply(node, id, reply, cx)?
             }
             Output::LocalReply { id, reply } => {
@@ -218,6 +235,10 @@ impl Planes {
         self.oracle.append(entry, origin, &mut self.counts);
         let image = self.oracle.newest();
         self.groups.witness.on_image(cx.now, image);
+        if let Some(apps) = &self.apps {
+            apps.on_committed(cx.now, image);
+            self.truth.retain(|id, _| image.topic_by_id(id.topic).is_some());
+        }
         for (node, member) in self.members.iter_mut().enumerate() {
             if std::mem::take(&mut member.host.awaits_entry) {
                 let at = cx.now + cx.rng.between(Duration::ZERO, Duration::from_millis(4));
@@ -368,7 +389,8 @@ impl Plane<SimWire> for Planes {
             handovers: 0,
             handoffs: Handoffs::default(),
             groups: Groups::default(),
-            transactions: Workload::default(),
+            transactions: Workload::new(),
+            apps: config.has_apps().then(|| Apps::new(config)),
         }
     }
 
@@ -397,6 +419,7 @@ impl Plane<SimWire> for Planes {
             feature_level: if cx.config.outdated == Some(node) && self.members[node].host.life == 0 {
                 FeatureLevel::TIERS
             } else if cx.config.quorum
+                || cx.config.has_apps()
                 || cx.config.forgets
                 || cx.config.aims()
                 || matches!(cx.config.damage, Some(Damage::OneNode(_)))
@@ -430,7 +453,43 @@ impl Plane<SimWire> for Planes {
     fn down(&mut self, node: usize) {
         self.members[node].host.end();
         self.handoffs.on_down(node);
+        self.apps.iter().for_each(|apps| apps.on_down(node));
         // The other nodes notice this at the next heartbeat.
+    }
+
+    fn replace_disk(&mut self, node: usize) {
+        self.members[node].host.replace_disk(&self.oracle);
+    }
+
+    fn hosts(&mut self, node: usize, standing: Standing) -> Vec<BoxedHost<SimFront>> {
+        self.apps.as_ref().map(|apps| apps.start(node, standing)).unwrap_or_default()
+    }
+
+    fn on_answer(&mut self, node: usize, shard: ShardId, token: Token, answer: Answer) {
+        self.apps.as_ref().expect("they have asked").on_answer(node, shard, token, answer);
+    }
+
+    fn has_work(&self) -> bool {
+        self.apps.as_ref().is_some_and(Apps::has_work)
+    }
+
+    fn work(&mut self, cx: &mut Cx<'_>) -> Verdict {
+        for effect in self.apps.as_mut().expect("only they have work").run(cx)? {
+            match effect {
+                Effect::World(intervention) => cx.interventions.push(intervention),
+                Effect::Request(node, id, request) => {
+                    let request = to_host(
+                        node,
+                        cx.net.node(node).life,
+                        host::Event::Input(Input::Local { id, request }),
+                    );
+                    cx.later.push((cx.now + cx.rng.tailed(&cx.config.mail), request));
+                }
+                Effect::Commit(commands) => self.append(Entry { commands }, None, cx),
+                Effect::Tell(line) => cx.judge.tell(|| line),
+            }
+        }
+        Ok(())
     }
 
     fn on_said(&mut self, node: usize, shard: ShardId, said: FromShard, cx: &mut Cx<'_>) -> Verdict {
@@ -438,17 +497,9 @@ impl Plane<SimWire> for Planes {
             cx.judge.tell(|| format!("node {} wishes {changes:?}", node_id(node)));
         }
         let message = match said {
-            ToControl::Request { conn, token, .. } => {
-                ToControl::Request { conn, token, request: Request::NewProducerId }
-            }
-            ToControl::Recovered { partitions } => ToControl::Recovered { partitions },
-            ToControl::Applied { revision } => ToControl::Applied { revision },
-            ToControl::AlterIsr { changes } => ToControl::AlterIsr { changes },
-            ToControl::Verify(verifications) => ToControl::Verify(verifications),
             ToControl::Answer { number, answer } if number & OF_CLIENT != 0 => {
                 return self.transactions.on_answer(number, answer, cx);
             }
-            ToControl::Answer { number, answer } => ToControl::Answer { number, answer },
             ToControl::HandOver(handovers) => {
                 cx.judge.tell(|| format!("node {} wishes {handovers:?}", node_id(node)));
                 self.handovers += handovers.len() as u64;
@@ -458,8 +509,8 @@ impl Plane<SimWire> for Planes {
                 self.handoffs.done += u64::from(matches!(report, Report::Arrived(_)));
                 ToControl::Handoff(report)
             }
-            ToControl::Stopped => ToControl::Stopped,
             ToControl::Dial { .. } | ToControl::Stats { .. } => return Ok(()),
+            other => other,
         };
         self.input(node, Input::FromShard { shard, message }, cx)
     }
@@ -484,6 +535,7 @@ impl Plane<SimWire> for Planes {
         let controller = cx.net.controller();
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
         match event {
+            Event::Apps => self.work(cx),
             Event::Tick => self.on_tick(cx),
             Event::Handoff => self.hand_off(cx),
             Event::Transaction(number) => {
@@ -588,6 +640,7 @@ impl Plane<SimWire> for Planes {
 
     fn heal(&mut self, _: &mut Cx<'_>) {
         self.is_healing = true;
+        self.apps.iter().for_each(Apps::heal);
     }
 
     fn is_whole(&self) -> bool {
@@ -596,6 +649,9 @@ impl Plane<SimWire> for Planes {
 
     fn unrest(&self) -> Option<String> {
         let unrest = self.replicas_unrest().or_else(|| self.handoffs.unrest());
+        let unrest = unrest.or_else(|| {
+            self.apps.as_ref().filter(|apps| !apps.is_over()).map(|_| "the applications are not done".into())
+        });
         unrest.or_else(|| self.groups.unrest()).or_else(|| self.transactions.unrest())
     }
 
@@ -620,6 +676,7 @@ impl Plane<SimWire> for Planes {
     fn count(&self, counts: &mut world::Counts) {
         counts.stops_before_registration = self.stops_before_registration;
         (counts.transactions_committed, counts.aborted_batches_skipped) = self.transactions.checker.counts();
+        self.apps.iter().for_each(|apps| apps.count(counts));
         counts.handovers = self.handovers;
         counts.handoffs = self.handoffs.done;
         counts.group_commits = self.groups.commits;

@@ -7,7 +7,7 @@ use highwater::metadata::command::{
 use highwater::metadata::image::FeatureLevel;
 use highwater::metadata::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
 use highwater_shards::ids::{NodeId, PartitionId, TopicId};
-use highwater_shards::mail::{Assignment, Durability};
+use highwater_shards::mail::Durability;
 
 use super::{Event, Planes};
 use crate::cluster::node_id;
@@ -15,7 +15,7 @@ use crate::cluster::plane::Cx;
 
 const COMMIT: &str = "highwater.commit";
 
-fn set(key: &str, value: &str) -> ConfigChange {
+pub fn set(key: &str, value: &str) -> ConfigChange {
     ConfigChange { key: key.to_owned(), op: ConfigOp::Set(value.to_owned()) }
 }
 
@@ -41,7 +41,7 @@ impl Planes {
             self.append(Entry { commands }, None, cx);
         }
         // The other seeds stand for a cluster that can still be downgraded.
-        if cx.config.aims() && cx.rng.chance(850) && cx.config.outdated.is_none() {
+        if cx.config.has_apps() || (cx.config.aims() && cx.rng.chance(850) && cx.config.outdated.is_none()) {
             self.append(Entry { commands: vec![Command::SetFeatureLevel(FeatureLevel::HIGHEST)] }, None, cx);
         }
         for (at, made) in (1..).zip(&cx.config.topics) {
@@ -75,6 +75,9 @@ impl Planes {
         if cx.config.transactions {
             self.transactions.begin(cx);
         }
+        if let Some(apps) = &self.apps {
+            apps.begin();
+        }
     }
 
     /// Does what an operator might do to a random partition: moves
@@ -85,13 +88,15 @@ impl Planes {
             return;
         }
         let (&id, now) = places.nth(cx.rng.index(self.truth.len())).expect("within the length");
-        let may_shrink = now.config.durability == Durability::Fsync && cx.config.damage.is_none();
+        let may_shrink = now.config.durability == Durability::Fsync
+            && cx.config.damage.is_none()
+            && cx.config.topic(id).is_some();
         let commands = match cx.rng.below(10) {
             0..4 => {
                 // Without fsync, or on a bad disk, a topic with fewer replicas than
                 // its minimum ISR would promise less than it was created for.
                 let same = now.replicas.len();
-                let most = cx.config.nodes.min(3).max(cx.config.topics[id.topic.0 as usize - 1].replicas);
+                let most = cx.config.nodes.min(3).max(cx.config.topic(id).map_or(0, |topic| topic.replicas));
                 let count = if may_shrink { 1 + cx.rng.index(most) } else { same.min(most) };
                 let mut nodes: Vec<NodeId> = (0..cx.config.nodes).map(node_id).collect();
                 let chosen = (0..count).map(|_| nodes.swap_remove(cx.rng.index(nodes.len())));
@@ -100,7 +105,7 @@ impl Planes {
             4 => vec![reassign(id, None)],
             _ => {
                 let by = cx.rng.index(now.replicas.len());
-                prefer_another(id, now, by)
+                prefer_another(id, &now.replicas, by)
             }
         };
         self.append(Entry { commands }, None, cx);
@@ -135,7 +140,7 @@ impl Planes {
         let commands = next.iter().flat_map(|&(id, node)| {
             let now = &self.truth[&id];
             let at = now.replicas.iter().position(|&n| n == node).unwrap_or_default();
-            prefer_another(id, now, at)
+            prefer_another(id, &now.replicas, at)
         });
         let commands: Vec<_> = commands.collect();
         if !commands.is_empty() {
@@ -145,14 +150,14 @@ impl Planes {
 }
 
 /// Returns the command that moves a partition, or with `None` cancels its move.
-pub(super) fn reassign(id: PartitionId, replicas: Option<Vec<NodeId>>) -> Command {
+pub fn reassign(id: PartitionId, replicas: Option<Vec<NodeId>>) -> Command {
     let partitions = vec![NewReplicas { index: id.index, replicas }];
     Command::Reassign(vec![ReassignTopic { topic: id.topic, partitions }])
 }
 
-/// Returns the commands that make `now.replicas[at]` the partition's leader.
-fn prefer_another(id: PartitionId, now: &Assignment, at: usize) -> Vec<Command> {
-    let mut order = now.replicas.clone();
+/// Returns the commands that make `replicas[at]` the partition's leader.
+pub fn prefer_another(id: PartitionId, replicas: &[NodeId], at: usize) -> Vec<Command> {
+    let mut order = replicas.to_vec();
     order.rotate_left(at);
     let (kind, topics) = (ElectionKind::Preferred, vec![(id.topic, vec![id.index])]);
     vec![reassign(id, Some(order)), Command::ElectLeaders(ElectLeaders { kind, topics })]

@@ -31,6 +31,8 @@ use crate::controls::host;
 
 /// Flag bit in a shard operation's id. Set if a simulated client sent the operation, clear if the control plane did.
 pub const OF_CLIENT: u64 = 1 << 63;
+/// Flag bit in the id of a request to a control plane that concerns these transactions.
+pub const OF_TRANSACTIONS: u64 = 1 << 40;
 /// How long a client or a node waits for an answer while there are faults.
 const PATIENCE: Duration = Duration::from_millis(400);
 
@@ -93,6 +95,10 @@ fn input(node: usize, life: u32, input: Input) -> Event {
 }
 
 impl Workload {
+    pub fn new() -> Self {
+        Self { last: OF_TRANSACTIONS, ..Self::default() }
+    }
+
     /// Starts the clients, once the topics exist.
     pub fn begin(&mut self, cx: &mut Cx<'_>) {
         let at = cx.config.client_topics();

@@ -1,0 +1,183 @@
+//! One desk, whose operations succeed at once.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_metadata::group_config::{DELIVER_AT_HEADER, GroupConfig, ShareSettings};
+use highwater_metadata::queues::Origin;
+use highwater_shards::batch::{self, Attributes, BatchWriter};
+use highwater_shards::ids::{NodeId, Offset, PartitionId, Revision};
+use highwater_shards::mail::{Answer, Appended, Op, PartitionError, ReadEnds, ReadError, ReadOut};
+use highwater_shards::time::Instant;
+
+use crate::wire::{Acquired, Call, Reply, Status, Verb, Want};
+use crate::{Context, Desk, Limits, Output, Place, Terms};
+
+/// Batches by the offset behind each.
+#[derive(Default)]
+pub struct Log(pub BTreeMap<u64, Bytes>);
+
+impl Log {
+    pub fn end(&self) -> u64 {
+        self.0.keys().next_back().copied().unwrap_or(0)
+    }
+
+    fn append(&mut self, batch: &[u8]) -> Offset {
+        let base = self.end();
+        self.0.insert(
+            base + batch::parse_header(batch).unwrap().offsets(),
+            [&base.to_be_bytes(), &batch[8..]].concat().into(),
+        );
+        Offset(base)
+    }
+
+    pub fn append_value(&mut self, value: &[u8]) {
+        let mut batch = BatchWriter::default();
+        batch.push(0, None, Some(value), &[]);
+        self.append(&batch.finish(Attributes::default(), None));
+    }
+
+    fn run(&mut self, op: Op) -> Answer {
+        let (log_start, high_watermark) = (Offset::ZERO, Offset(self.end()));
+        match op {
+            Op::Append { records, .. } => Answer::Appended(Ok(Appended {
+                base_offset: self.append(&records),
+                log_start,
+                throttle: Duration::ZERO,
+                log_append_ms: None,
+            })),
+            Op::Read { offset, .. } if offset > high_watermark => Answer::Read(Err(ReadError {
+                error: PartitionError::OffsetOutOfRange,
+                ends: Some(ReadEnds { high_watermark, log_start }),
+            })),
+            Op::Read { offset, .. } => {
+                let records = self.0.range(offset.0 + 1..).take(1).map(|(_, batch)| batch.clone()).collect();
+                Answer::Read(Ok(ReadOut { records, high_watermark, ..ReadOut::default() }))
+            }
+            op => Answer::refusal(&op, PartitionError::TimedOut),
+        }
+    }
+}
+
+pub struct Rig {
+    pub now: Instant,
+    pub records: Log,
+    pub ledger: Log,
+    pub letters: Log,
+    terms: Terms,
+    desk: Desk<()>,
+    reply: Option<Reply>,
+}
+
+impl Rig {
+    pub fn new(settings: &[(&str, &str)]) -> Self {
+        let all = [("share.record.lock.duration.ms", "1000")].iter().chain(settings);
+        let settings = ShareSettings::of(&GroupConfig::from_iter(
+            all.map(|(key, value)| ((*key).into(), (*value).into())),
+        ));
+        let letters_to = settings.dead_letters.as_ref().map(|_| Ok(PartitionId::default()));
+        let terms = Terms {
+            origin: Origin { revision: Revision(1), offset: Some(0) },
+            leader_epoch: 0,
+            settings,
+            letters_to,
+        };
+        let (now, records, ledger, letters) = Default::default();
+        let mut rig = Self {
+            now,
+            records,
+            ledger,
+            letters,
+            terms,
+            desk: Desk::new(NodeId(0), "t".into(), 0),
+            reply: None,
+        };
+        rig.elect(1);
+        rig
+    }
+
+    /// Replaces the desk with that of another node, which leads in this epoch.
+    pub fn elect(&mut self, leader_epoch: u32) {
+        self.desk = Desk::new(NodeId(leader_epoch), "t".into(), 0).with_limits(&Limits::SMALL);
+        let groups = [("g".to_owned(), Terms { leader_epoch, ..self.terms.clone() })];
+        self.desk.set_groups(self.context(), Revision(1), groups.into());
+    }
+
+    pub fn wall_ms(&self) -> i64 {
+        1_800_000_000_000 + (self.now.as_nanos() / 1_000_000) as i64
+    }
+
+    fn context(&self) -> Context {
+        Context { now: self.now, wall_ms: self.wall_ms(), may_lead: true, is_tight: false }
+    }
+
+    /// Appends one batch of records with these keys and times.
+    pub fn produce(&mut self, records: impl IntoIterator<Item = (Option<u8>, Option<i64>)>) {
+        let mut batch = BatchWriter::default();
+        for (key, due_ms) in records {
+            let due = due_ms.unwrap_or(0).to_string();
+            batch.push(
+                0,
+                key.as_ref().map(std::slice::from_ref),
+                None,
+                &[(DELIVER_AT_HEADER.as_bytes(), Some(due.as_bytes()))],
+            );
+        }
+        self.records.append(&batch.finish(Attributes::default(), None));
+    }
+
+    fn step(&mut self) {
+        self.now = self.now + Duration::from_millis(1);
+        assert!(self.now.since(Instant::ZERO).as_secs() < 600, "the queue makes no progress");
+        let cx = self.context();
+        self.desk.drive(cx);
+        while let Some(output) = self.desk.poll_output() {
+            match output {
+                Output::Respond((), reply) => self.reply = Some(Reply::decode(&reply).0),
+                Output::NewProducer(ticket) => self.desk.on_producer(cx, ticket, Ok(1)),
+                Output::Run(ticket, Place::Records, op) => {
+                    self.desk.on_answer(cx, ticket, self.records.run(op))
+                }
+                Output::Run(ticket, Place::Ledger, op) => {
+                    self.desk.on_answer(cx, ticket, self.ledger.run(op))
+                }
+                Output::Run(ticket, Place::Letters(_), op) => {
+                    self.desk.on_answer(cx, ticket, self.letters.run(op))
+                }
+            }
+        }
+    }
+
+    pub fn run(&mut self, time: Duration) {
+        (0..time.as_millis()).for_each(|_| self.step());
+    }
+
+    /// Makes a call, as often as it is answered with `Again`.
+    pub fn ask(&mut self, worker: u64, verb: Verb) -> Reply {
+        loop {
+            self.desk.on_call(self.context(), (), Call::new("g", worker, verb.clone()));
+            while self.reply.is_none() {
+                self.step();
+            }
+            if let Some(reply) = self.reply.take().filter(|reply| *reply != Reply::Again) {
+                return reply;
+            }
+        }
+    }
+
+    /// Waits for records.
+    pub fn take(&mut self, worker: u64, records: u32) -> Vec<Acquired> {
+        loop {
+            match self.ask(worker, Verb::Take(Want { records, bytes: u32::MAX, has_company: false })) {
+                Reply::Taken { acquired, .. } if !acquired.is_empty() => return acquired,
+                _ => self.ask(worker, Verb::Watch(60_000)),
+            };
+        }
+    }
+
+    pub fn status(&mut self) -> Status {
+        let Reply::Status(status) = self.ask(0, Verb::Describe) else { panic!("no status") };
+        *status
+    }
+}

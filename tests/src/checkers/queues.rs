@@ -1,0 +1,153 @@
+//! Checks the rules of one share group in one partition, by what its leaders hand out and confirm.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use highwater::metadata::group_config::ShareSettings;
+use highwater_queues::wire::Kind;
+use highwater_shards::time::Instant;
+
+use super::batches::Visibility;
+use super::{Verdict, broken};
+
+pub const NAME: &str = "queues";
+
+/// A record as its producer has sent it.
+#[derive(Clone, Default)]
+pub struct Job {
+    pub id: usize,
+    pub key: Option<u8>,
+    pub due_ms: i64,
+    pub visibility: Rc<Cell<Visibility>>,
+}
+
+/// A node, and how often it has claimed a ledger. Locks last no longer than that.
+pub type Tenure = (usize, u64);
+
+/// One record that a leader hands out, for a call that was sent at `asked`.
+#[derive(Clone, Copy, Debug)]
+pub struct Delivery {
+    pub offset: u64,
+    pub count: u16,
+    pub worker: u64,
+    pub asked: Instant,
+    pub now: Instant,
+    /// By the leader's clock.
+    pub wall_ms: i64,
+    /// `None` if it has changed during the call.
+    pub tenure: Option<Tenure>,
+}
+
+#[derive(Default)]
+struct Seen {
+    job: Job,
+    first: Option<Instant>,
+    count: u16,
+    /// The last delivery, until its worker gives it back.
+    lock: Option<Delivery>,
+    is_accepted: bool,
+    is_rejected: bool,
+    /// When its acceptance was confirmed, and the last release with the count of that delivery.
+    confirmed: Option<Instant>,
+    released: Option<(Instant, u16)>,
+}
+
+#[derive(Default)]
+pub struct QueueChecker {
+    /// The jobs that were acknowledged or delivered, by offset.
+    seen: BTreeMap<u64, Seen>,
+    /// A client has asked to delete the records below this offset.
+    pub deleted: u64,
+    /// The key and id of each job that was sent, if the topic is compacted.
+    pub keys: Vec<(u8, usize)>,
+}
+
+impl QueueChecker {
+    pub fn on_placed(&mut self, offset: u64, job: &Job) -> Verdict {
+        let known = self.seen.entry(offset).or_insert_with(|| Seen { job: job.clone(), ..Seen::default() });
+        if known.job.id != job.id {
+            return Err(broken(NAME, format!("two jobs have the offset {offset}")));
+        }
+        Ok(())
+    }
+
+    fn is_owed(&self, settings: &ShareSettings, offset: u64, job: &Job) -> bool {
+        let is_before = |id: usize| self.seen.range(..=offset).any(|(_, seen)| seen.job.id == id);
+        let is_replaced = self.keys.iter().any(|&(key, id)| job.key == Some(key) && !is_before(id));
+        // Compaction also removes aborted records.
+        let needs_commit = settings.is_committed_only || !self.keys.is_empty();
+        offset >= self.deleted
+            && !is_replaced
+            && (!needs_commit || job.visibility.get() == Visibility::Visible)
+    }
+
+    pub fn on_delivery(&mut self, settings: &ShareSettings, job: &Job, delivery: Delivery) -> Verdict {
+        let Delivery { offset, count, asked, now, wall_ms, tenure, .. } = delivery;
+        self.on_placed(offset, job)?;
+        let seen = &self.seen[&offset];
+        let is_in_line = |other: &Seen| settings.is_ordered && job.key.is_some() && other.job.key == job.key;
+        let is_skipped = |(at, other): (&u64, &Seen)| {
+            is_in_line(other) && other.first.is_none() && self.is_owed(settings, *at, &other.job)
+        };
+        let is_ahead =
+            |(_, other): (&u64, &Seen)| is_in_line(other) && other.first.is_some_and(|first| first < asked);
+        let is_held = |lock: Delivery| {
+            tenure.is_some() && lock.tenure == tenure && now < lock.asked.min(asked) + settings.lock
+        };
+        let faults = [
+            (settings.is_committed_only && job.visibility.get() == Visibility::Aborted, "is aborted"),
+            (count > settings.deliveries_max, "has passed the limit of deliveries"),
+            (settings.is_timed && job.due_ms > wall_ms, "is early"),
+            (self.seen.range(..offset).any(is_skipped), "overtakes one of its key"),
+            (self.seen.range(offset + 1..).any(is_ahead), "comes after a later one of its key"),
+            (seen.confirmed.is_some_and(|since| since < asked), "comes again after its acceptance"),
+            (
+                seen.released.is_some_and(|(since, was)| since < asked && count <= was),
+                "has a delivery that is not counted",
+            ),
+            (seen.lock.is_some_and(is_held), "is held by two workers"),
+        ];
+        if let Some((_, what)) = faults.iter().find(|(is_so, _)| *is_so) {
+            return Err(broken(NAME, format!("a job {what}: {delivery:?}")));
+        }
+        let seen = self.seen.entry(offset).or_default();
+        (seen.first, seen.count, seen.lock) =
+            (seen.first.or(Some(now)), seen.count.max(count), Some(delivery));
+        Ok(())
+    }
+
+    /// A worker is about to send this verdict, or with [`Kind::Release`] to leave.
+    pub fn on_verdict(&mut self, worker: u64, offset: u64, kind: Kind) {
+        let seen = self.seen.entry(offset).or_default();
+        seen.is_accepted |= kind == Kind::Accept;
+        seen.is_rejected |= kind == Kind::Reject;
+        seen.lock.take_if(|lock| lock.worker == worker);
+    }
+
+    pub fn on_confirmed(&mut self, now: Instant, offset: u64, count: u16, kind: Kind) {
+        let seen = self.seen.entry(offset).or_default();
+        match kind {
+            Kind::Accept => seen.confirmed = seen.confirmed.or(Some(now)),
+            Kind::Release => seen.released = Some((now, count)),
+            _ => {}
+        }
+    }
+
+    /// The queue says that it has finished all below `end`. `letters` are the offsets that its dead letters name.
+    pub fn audit(&self, settings: &ShareSettings, end: u64, letters: &[u64]) -> Verdict {
+        if BTreeSet::from_iter(letters).len() < letters.len() {
+            return Err(broken(NAME, format!("a dead letter is written twice: {letters:?}")));
+        }
+        for (offset, seen) in self.seen.range(..end) {
+            let is_dead = letters.contains(offset);
+            if !seen.is_accepted && !is_dead && self.is_owed(settings, *offset, &seen.job) {
+                return Err(broken(NAME, format!("the job at {offset} is lost")));
+            }
+            if is_dead && !seen.is_rejected && seen.count < settings.deliveries_max {
+                return Err(broken(NAME, format!("the job at {offset} has died early")));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,292 @@
+//! What tasks see of the cluster and do to it: time, randomness, metadata, and a network that loses and delays.
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use highwater::control::LocalId;
+use highwater::metadata::command::Command;
+use highwater::metadata::image::Image;
+use highwater::metadata::request::{Reply, Request};
+use highwater_shards::ids::{PartitionId, ShardId};
+use highwater_shards::mail::{Answer, Op, PartitionError, Token};
+use highwater_shards::time::Instant;
+use tokio::sync::oneshot;
+
+use super::executor::Executor;
+use crate::checkers::{Verdict, Violation, broken};
+use crate::clocks;
+use crate::config::Config;
+use crate::net::{Net, index_of};
+use crate::rng::Rng;
+use crate::world::{Counts, Intervention};
+
+pub const MS: Duration = Duration::from_millis(1);
+/// Marks the ids of the tasks' requests to control planes.
+pub const OF_APPS: u64 = 1 << 62;
+/// How long a sender waits for an answer. Its request may still take effect after that.
+const PATIENCE: Duration = Duration::from_millis(1500);
+/// How long any step may take while a majority of the nodes is well.
+const PROGRESS_MAX: Duration = Duration::from_secs(40);
+
+/// What the control planes carry out once no task is ready.
+pub enum Effect {
+    World(Intervention),
+    Request(usize, LocalId, Request),
+    /// Commits an entry of the metadata log, as an operator.
+    Commit(Vec<Command>),
+    Tell(String),
+}
+
+pub struct Env {
+    pub config: Config,
+    pub executor: Executor,
+    pub net: RefCell<Net>,
+    /// The committed metadata, and what each node has applied of it.
+    pub newest: RefCell<Arc<Image>>,
+    pub images: RefCell<Vec<Arc<Image>>>,
+    pub has_faults: Cell<bool>,
+    /// Without faults, clients begin new work until this time.
+    pub load_until: Cell<Instant>,
+    pub is_traced: Cell<bool>,
+    /// Whether a shard's turn has made a task ready.
+    pub has_work: Cell<bool>,
+    pub effects: RefCell<Vec<Effect>>,
+    pub answers: RefCell<BTreeMap<(usize, Token), oneshot::Sender<Answer>>>,
+    pub replies: RefCell<BTreeMap<(usize, u64), oneshot::Sender<Reply>>>,
+    pub violation: RefCell<Option<Violation>>,
+    counts: RefCell<Counts>,
+    rng: RefCell<Rng>,
+}
+
+impl Env {
+    pub fn new(config: &Config) -> Rc<Self> {
+        let (newest, load_until, is_traced, has_work, effects, answers, replies, violation, counts) =
+            Default::default();
+        Rc::new(Self {
+            config: config.clone(),
+            executor: Executor::new(),
+            net: Net::new(config.nodes).into(),
+            newest,
+            images: RefCell::new((0..config.nodes).map(|_| Arc::default()).collect()),
+            has_faults: true.into(),
+            load_until,
+            is_traced,
+            has_work,
+            effects,
+            answers,
+            replies,
+            violation,
+            counts,
+            rng: Rng::new(config.seed, "apps", 0).into(),
+        })
+    }
+
+    pub fn now(&self) -> Instant {
+        self.executor.now.get()
+    }
+
+    pub fn wall_ms(&self) -> i64 {
+        clocks::date_ms(self.config.seed) + clocks::wall_ms(self.now())
+    }
+
+    /// Returns how far the clock of a node's services and queues is ahead.
+    pub fn skew_ms(&self, node: usize) -> i64 {
+        let most = if self.config.apps.skewed_clocks { 1000 } else { 0 };
+        Rng::new(self.config.seed, "skew", node as u64).below(most) as i64
+    }
+
+    pub fn below(&self, end: u64) -> u64 {
+        self.rng.borrow_mut().below(end)
+    }
+
+    pub fn chance(&self, per_mille: u32) -> bool {
+        self.rng.borrow_mut().chance(per_mille)
+    }
+
+    pub fn pick<T: Clone>(&self, items: &[T]) -> T {
+        self.rng.borrow_mut().pick(items).clone()
+    }
+
+    pub fn any_node(&self) -> usize {
+        self.rng.borrow_mut().index(self.config.nodes)
+    }
+
+    /// Like [`Self::chance`], but only while there are faults.
+    pub fn strikes(&self, per_mille: u32) -> bool {
+        self.has_faults.get() && self.chance(per_mille)
+    }
+
+    pub fn is_loading(&self) -> bool {
+        self.has_faults.get() || self.now() < self.load_until.get()
+    }
+
+    /// Returns a random pause for a client that is to act about so many times while the faults last.
+    pub fn pace(&self, times: u32) -> Duration {
+        self.rng.borrow_mut().between(Duration::ZERO, 2 * self.config.duration / times)
+    }
+
+    pub fn spawn(&self, node: Option<usize>, task: impl Future<Output = ()> + 'static) {
+        self.has_work.set(true);
+        self.executor.spawn(node, Box::pin(task));
+    }
+
+    pub async fn sleep(&self, time: Duration) {
+        self.executor.sleep_until(self.now() + time).await;
+    }
+
+    pub async fn rest(&self, ms: Range<u64>) {
+        self.sleep(Duration::from_micros(1000 * ms.start + self.below(1000 * (ms.end - ms.start)))).await;
+    }
+
+    pub async fn within<T>(&self, time: Duration, task: impl Future<Output = T>) -> Option<T> {
+        match select(pin!(task), pin!(self.sleep(time))).await {
+            Either::Left((outcome, _)) => Some(outcome),
+            Either::Right(_) => None,
+        }
+    }
+
+    /// Repeats `attempt` until it succeeds. Its last error fails the run if that takes too long without faults.
+    pub async fn eventually<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T, String>) -> T {
+        let mut since = self.now();
+        loop {
+            match attempt().await {
+                Ok(outcome) => return outcome,
+                Err(why) => self.check_progress(&mut since, || why),
+            }
+            self.rest(20..100).await;
+        }
+    }
+
+    /// Checks a wait that began at `since`. The time of the faults does not count.
+    pub fn check_progress(&self, since: &mut Instant, what: impl FnOnce() -> String) {
+        if self.has_faults.get() {
+            *since = self.now();
+        }
+        self.check(self.now() < *since + PROGRESS_MAX, "progress", what);
+    }
+
+    pub fn check(&self, holds: bool, checker: &'static str, what: impl FnOnce() -> String) {
+        if !holds {
+            self.judge(Err(broken(checker, what())));
+        }
+    }
+
+    pub fn judge(&self, verdict: Verdict) {
+        if let Err(violation) = verdict {
+            self.has_work.set(true);
+            self.violation.borrow_mut().get_or_insert(violation);
+        }
+    }
+
+    pub fn counts(&self) -> RefMut<'_, Counts> {
+        self.counts.borrow_mut()
+    }
+
+    pub fn tell(&self, line: impl FnOnce() -> String) {
+        self.effects.borrow_mut().extend(self.is_traced.get().then(line).map(Effect::Tell));
+    }
+
+    pub fn intervene(&self, intervention: Intervention) {
+        self.effects.borrow_mut().push(Effect::World(intervention));
+    }
+
+    pub fn image(&self) -> Arc<Image> {
+        Arc::clone(&self.newest.borrow())
+    }
+
+    pub fn image_of(&self, node: usize) -> Arc<Image> {
+        Arc::clone(&self.images.borrow()[node])
+    }
+
+    pub fn leader(&self, partition: PartitionId) -> Option<usize> {
+        self.image().partition(partition)?.leader.map(index_of)
+    }
+
+    pub fn is_up(&self, node: usize) -> bool {
+        self.net.borrow().node(node).up
+    }
+
+    pub async fn commit(&self, commands: Vec<Command>) {
+        self.tell(|| format!("an operator commits {commands:?}"));
+        self.effects.borrow_mut().push(Effect::Commit(commands));
+        self.sleep(MS).await;
+    }
+
+    /// Asks a node's control plane.
+    pub async fn request(&self, node: usize, request: Request) -> Option<Reply> {
+        self.is_up(node).then_some(())?;
+        let (id, (sender, reply)) = (OF_APPS | self.executor.number(), oneshot::channel());
+        self.replies.borrow_mut().insert((node, id), sender);
+        self.effects.borrow_mut().push(Effect::Request(node, LocalId(id), request));
+        self.within(PATIENCE, reply).await?.ok()
+    }
+
+    /// Runs an operation on a shard, as a thread of its node does. Returns `None` if the node is down or goes down.
+    pub async fn visit(&self, node: usize, shard: ShardId, partition: PartitionId, op: Op) -> Option<Answer> {
+        self.is_up(node).then_some(())?;
+        let (token, (sender, answer)) = (Token(self.executor.number()), oneshot::channel());
+        self.answers.borrow_mut().insert((node, token), sender);
+        self.intervene(Intervention::Op(node, shard, token, partition, op));
+        answer.await.ok()
+    }
+
+    /// Carries a message one way, and returns whether it arrives. `None` stands for a client, which no cut affects.
+    async fn travel(&self, from: Option<usize>, to: Option<usize>) -> bool {
+        if from == to {
+            return true;
+        }
+        let is_unsteady = self.config.apps.late_messages;
+        if is_unsteady && self.strikes(8) {
+            self.rest(0..2500).await;
+        }
+        let (way, latency) = (from.zip(to), self.rng.borrow_mut().tailed(&self.config.net));
+        let lag = way.map_or(Duration::ZERO, |(from, to)| self.net.borrow().lag(from, to));
+        self.sleep(latency + lag).await;
+        way.is_none_or(|(from, to)| self.net.borrow().is_open(from, to)) && !(is_unsteady && self.strikes(15))
+    }
+
+    /// Sends an operation from a node or a client to the replica on `node`. `witness` sees the answer as it leaves there.
+    pub async fn send_watched(
+        self: &Rc<Self>,
+        from: Option<usize>,
+        (node, partition): (usize, PartitionId),
+        mut op: Op,
+        witness: Box<dyn FnOnce(&Answer)>,
+    ) -> Answer {
+        let (env, refusal, (sender, answer)) =
+            (Rc::clone(self), Answer::refusal(&op, PartitionError::TimedOut), oneshot::channel());
+        let exchange = async move {
+            env.travel(from, Some(node)).await.then_some(())?;
+            set_deadline(&mut op, env.net.borrow().clock(node, env.now()) + PATIENCE);
+            let answer = env.visit(node, env.image_of(node).local_shard(partition)?, partition, op).await?;
+            witness(&answer);
+            env.travel(Some(node), from).await.then(|| sender.send(answer))
+        };
+        self.spawn(None, async { drop(exchange.await) });
+        self.within(PATIENCE, answer).await.and_then(Result::ok).unwrap_or(refusal)
+    }
+
+    pub async fn send(self: &Rc<Self>, from: Option<usize>, to: (usize, PartitionId), op: Op) -> Answer {
+        self.send_watched(from, to, op, Box::new(|_| {})).await
+    }
+
+    /// Sends a client's operation to the partition's leader.
+    pub async fn ask_leader(self: &Rc<Self>, partition: PartitionId, op: Op) -> Answer {
+        self.send(None, (self.leader(partition).unwrap_or(0), partition), op).await
+    }
+}
+
+/// Each node has a clock of its own, so the receiver sets the deadline.
+fn set_deadline(op: &mut Op, at: Instant) {
+    match op {
+        Op::Append { deadline, .. } | Op::DeleteRecords { deadline, .. } => *deadline = at,
+        Op::InTransaction(_, op) => set_deadline(op, at),
+        _ => {}
+    }
+}

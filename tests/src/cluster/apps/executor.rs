@@ -1,0 +1,97 @@
+//! Runs tasks in virtual time, in the order of their wake-ups.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures_util::future::LocalBoxFuture;
+use highwater_shards::time::Instant;
+
+struct TaskWaker(u64, mpsc::Sender<u64>);
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        // The run may be over.
+        let _ = self.1.send(self.0);
+    }
+}
+
+struct Task {
+    /// The node with which it pauses and dies.
+    node: Option<usize>,
+    waker: Waker,
+    future: LocalBoxFuture<'static, ()>,
+}
+
+pub struct Executor {
+    pub now: Cell<Instant>,
+    tasks: RefCell<BTreeMap<u64, Task>>,
+    timers: RefCell<BTreeMap<(Instant, u64), Waker>>,
+    ready: (mpsc::Sender<u64>, mpsc::Receiver<u64>),
+    last: Cell<u64>,
+}
+
+/// Cancels the timer of a sleep that is dropped.
+struct Timer<'a>(&'a Executor, (Instant, u64));
+
+impl Drop for Timer<'_> {
+    fn drop(&mut self) {
+        self.0.timers.borrow_mut().remove(&self.1);
+    }
+}
+
+impl Executor {
+    pub fn new() -> Self {
+        let (now, tasks, timers, last) = Default::default();
+        Self { now, tasks, timers, ready: mpsc::channel(), last }
+    }
+
+    /// Returns a number that no other call has returned.
+    pub fn number(&self) -> u64 {
+        self.last.set(self.last.get() + 1);
+        self.last.get()
+    }
+
+    pub fn spawn(&self, node: Option<usize>, future: LocalBoxFuture<'static, ()>) {
+        let id = self.number();
+        let waker = Waker::from(Arc::new(TaskWaker(id, self.ready.0.clone())));
+        waker.wake_by_ref();
+        self.tasks.borrow_mut().insert(id, Task { node, waker, future });
+    }
+
+    /// Ends the tasks of a node, or with `None` all. No task may call this.
+    pub fn kill(&self, node: Option<usize>) {
+        self.tasks.borrow_mut().retain(|_, task| node.is_some() && task.node != node);
+    }
+
+    pub async fn sleep_until(&self, until: Instant) {
+        let timer = Timer(self, (until, self.number()));
+        std::future::poll_fn(|cx| {
+            if self.now.get() >= until {
+                return Poll::Ready(());
+            }
+            self.timers.borrow_mut().insert(timer.1, cx.waker().clone());
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Polls tasks until none is ready. Returns when the next one will be.
+    pub fn run(&self, now: Instant, paused_until: &dyn Fn(usize) -> Instant) -> Option<Instant> {
+        self.now.set(now);
+        while let Some(due) = self.timers.borrow_mut().first_entry().filter(|due| due.key().0 <= now) {
+            due.remove().wake();
+        }
+        for id in self.ready.1.try_iter() {
+            let Some(mut task) = self.tasks.borrow_mut().remove(&id) else { continue };
+            if let Some(until) = task.node.map(paused_until).filter(|until| *until > now) {
+                self.timers.borrow_mut().insert((until, id), task.waker.clone());
+            } else if task.future.as_mut().poll(&mut Context::from_waker(&task.waker)).is_ready() {
+                continue;
+            }
+            self.tasks.borrow_mut().insert(id, task);
+        }
+        self.timers.borrow().keys().next().map(|(at, _)| *at)
+    }
+}

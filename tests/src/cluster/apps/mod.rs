@@ -1,0 +1,211 @@
+//! Runs the real services, queues and tiered storage on the cluster's logs. Their clients and threads are async tasks.
+//!
+//! [`Workloads::direct`] has the course of a run. Each wait in it has a bound, which begins when the faults end.
+
+mod env;
+mod executor;
+mod host;
+mod operator;
+mod queues;
+mod services;
+mod tier;
+mod topics;
+
+use std::cell::Cell;
+use std::fmt;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::{join3, join4};
+use highwater::control::LocalId;
+use highwater::metadata::image::Image;
+use highwater::metadata::request::Reply;
+use highwater::metadata::slots::TRANSACTIONS_TOPIC;
+use highwater_shards::ids::ShardId;
+use highwater_shards::mail::tier::Notice;
+use highwater_shards::mail::{Answer, Token};
+use highwater_shards::shard::BoxedHost;
+use highwater_shards::time::Instant;
+
+pub use self::env::{Effect, OF_APPS};
+use self::env::{Env, MS};
+use self::queues::QueueLoad;
+use self::services::ServiceLoad;
+use self::tier::TierLoad;
+use super::controls::Event;
+use super::plane::Cx;
+use crate::checkers::Violation;
+use crate::config::Config;
+use crate::front::SimFront;
+use crate::judge::Judge as _;
+use crate::net::Standing;
+use crate::world::{Counts, Intervention};
+
+pub struct Workloads {
+    env: Rc<Env>,
+    services: ServiceLoad,
+    queues: Rc<QueueLoad>,
+    tier: Rc<TierLoad>,
+    is_over: Cell<bool>,
+}
+
+async fn when(is_on: bool, task: impl Future<Output = ()>) {
+    if is_on {
+        Box::pin(task).await;
+    }
+}
+
+impl Workloads {
+    async fn direct(self: Rc<Self>) {
+        let (env, on) = (&self.env, self.env.config.apps);
+        when((on.aborts || on.meddling) && !env.config.transactions, env.create(TRANSACTIONS_TOPIC, 1, &[]))
+            .await;
+        when(on.services, self.services.create()).await;
+        when(on.queues, self.queues.create()).await;
+        when(on.bucket, self.tier.create()).await;
+        join4(
+            self.load(),
+            when(on.meddling, operator::meddle(env)),
+            when(on.deposals, operator::depose(env, &[services::SERVICE, queues::JOBS, tier::KEPT])),
+            when(on.membership, operator::change_membership(env)),
+        )
+        .await;
+        while env.has_faults.get() {
+            env.sleep(100 * MS).await;
+        }
+        if on.minority_down {
+            let node = env.any_node();
+            operator::take_down(env, node).await;
+            env.load_until.set(env.now() + 2 * env.config.session + 500 * MS);
+            self.load().await;
+            env.intervene(Intervention::BringBack { node, has_new_disk: false });
+        }
+        when(on.services, self.services.audit()).await;
+        when(on.bucket, self.tier.audit()).await;
+        self.is_over.set(true);
+    }
+
+    /// Returns when the load has ended, and all that it began is finished.
+    async fn load(&self) {
+        let on = self.env.config.apps;
+        join3(
+            when(on.services, self.services.run()),
+            when(on.queues, self.queues.run()),
+            when(on.bucket, self.tier.run()),
+        )
+        .await;
+    }
+}
+
+/// The control planes' handle to the tasks.
+pub struct Apps {
+    all: Rc<Workloads>,
+    /// When the next [`Event::Apps`] comes.
+    wakes_at: Option<Instant>,
+}
+
+impl fmt::Debug for Apps {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.all.env.config.apps.fmt(f)
+    }
+}
+
+impl Drop for Apps {
+    /// The tasks refer to their executor.
+    fn drop(&mut self) {
+        self.all.env.executor.kill(None);
+    }
+}
+
+impl Apps {
+    pub fn new(config: &Config) -> Self {
+        let env = Env::new(config);
+        let (services, queues, tier) = (ServiceLoad::new(&env), QueueLoad::new(&env), TierLoad::new(&env));
+        Self {
+            all: Rc::new(Workloads { env, services, queues, tier, is_over: Cell::new(false) }),
+            wakes_at: None,
+        }
+    }
+
+    /// Starts the clients, once all nodes are registered.
+    pub fn begin(&self) {
+        self.all.env.spawn(None, Rc::clone(&self.all).direct());
+    }
+
+    /// Starts a node's threads, and returns the hosts of its shards.
+    pub fn start(&self, node: usize, standing: Standing) -> Vec<BoxedHost<SimFront>> {
+        if self.all.env.config.apps.bucket {
+            self.all.tier.start(node);
+        }
+        host::hosts(&self.all, node, standing)
+    }
+
+    pub fn on_down(&self, node: usize) {
+        let env = &self.all.env;
+        env.executor.kill(Some(node));
+        self.on_applied(node, &Arc::default());
+        env.answers.borrow_mut().retain(|(of, _), _| *of != node);
+        env.replies.borrow_mut().retain(|(of, _), _| *of != node);
+        env.has_work.set(true);
+    }
+
+    pub fn on_committed(&self, now: Instant, image: &Image) {
+        self.all.env.executor.now.set(now);
+        let before = self.all.env.newest.replace(Arc::new(image.clone()));
+        self.all.tier.on_committed(&before, image);
+    }
+
+    pub fn on_applied(&self, node: usize, image: &Arc<Image>) {
+        self.all.env.images.borrow_mut()[node] = Arc::clone(image);
+    }
+
+    pub fn on_answer(&self, node: usize, shard: ShardId, token: Token, answer: Answer) {
+        let env = &self.all.env;
+        env.has_work.set(true);
+        if let Answer::Tier(notice) = &answer
+            && let Notice::Job(to, partition, job) = Notice::clone(notice)
+        {
+            self.all.tier.on_job((node, shard), to, partition, job);
+        } else if let Some(asker) = env.answers.borrow_mut().remove(&(node, token)) {
+            // The task may have stopped waiting.
+            let _ = asker.send(answer);
+        }
+    }
+
+    pub fn on_reply(&self, node: usize, id: LocalId, reply: Reply) {
+        self.all.env.has_work.set(true);
+        if let Some(asker) = self.all.env.replies.borrow_mut().remove(&(node, id.0)) {
+            let _ = asker.send(reply);
+        }
+    }
+
+    pub fn heal(&self) {
+        self.all.env.has_faults.set(false);
+    }
+
+    pub fn has_work(&self) -> bool {
+        self.all.env.has_work.get()
+    }
+
+    pub fn is_over(&self) -> bool {
+        self.all.is_over.get()
+    }
+
+    /// Runs the tasks that are ready, and returns what they ask for.
+    pub fn run(&mut self, cx: &mut Cx<'_>) -> Result<Vec<Effect>, Violation> {
+        let env = &self.all.env;
+        env.net.borrow_mut().copy_from(cx.net);
+        env.is_traced.set(cx.judge.story().is_some());
+        let due = env.executor.run(cx.now, &|node| cx.net.node(node).paused_until);
+        env.has_work.set(false);
+        if let Some(due) = due.filter(|due| self.wakes_at.is_none_or(|at| at <= cx.now || *due < at)) {
+            self.wakes_at = Some(due);
+            cx.later.push((due, Event::Apps));
+        }
+        env.violation.take().map_or_else(|| Ok(env.effects.take()), Err)
+    }
+
+    pub fn count(&self, counts: &mut Counts) {
+        counts.add(&self.all.env.counts());
+    }
+}

@@ -1,0 +1,333 @@
+//! The producers and workers of a share group, whose settings the seed draws. [`crate::checkers::queues`] has the rules.
+
+use std::cell::{RefCell, RefMut};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, select};
+use highwater::metadata::command::{Command, Edit, QueueChange};
+use highwater::metadata::group_config::{DEAD_LETTERS, DELIVER_AT_HEADER, ShareSettings};
+use highwater::metadata::image::Image;
+use highwater::metadata::queues::is_ledger;
+use highwater::metadata::topic_config::TAKES_DEAD_LETTERS;
+use highwater_queues::Limits;
+use highwater_queues::wire::{Acquired, Call, Kind, Reply, Verb, Verdict, Want};
+use highwater_shards::batch::BatchWriter;
+use highwater_shards::ids::{Offset, PartitionId};
+use highwater_shards::mail::{Answer, Op};
+use highwater_shards::time::Instant;
+
+use super::env::Env;
+use super::topics::{Writer, delete_before};
+use crate::checkers::batches::{number, offsets, records, split};
+use crate::checkers::queues::{Delivery, Job, NAME, QueueChecker, Tenure};
+use crate::cluster::controls::set;
+use crate::net::node_id;
+
+pub const JOBS: &str = "jobs";
+pub const GROUP: &str = "workers";
+pub const LETTERS: &str = "dlq.jobs";
+/// What one read of [`Limits::SMALL`] adds to a queue at most.
+const READ_COST_BYTES: usize = 8 << 10;
+
+pub struct QueueLoad {
+    env: Rc<Env>,
+    pub limits: &'static Limits,
+    /// The budget of each shard's host.
+    pub bytes_max: usize,
+    is_compacted: bool,
+    jobs: RefCell<Vec<Job>>,
+    checkers: RefCell<BTreeMap<PartitionId, QueueChecker>>,
+    /// How many claims to ledgers each node has sent.
+    claims: RefCell<Vec<u64>>,
+}
+
+/// A worker's session with one node.
+#[derive(Clone, Copy)]
+struct Session {
+    worker: u64,
+    node: usize,
+    partition: PartitionId,
+}
+
+pub fn change(group: &str, edit: Edit) -> Command {
+    Command::Queue(QueueChange { group: group.into(), edit })
+}
+
+/// Returns each offset with its delivery count.
+fn each(acquired: &[Acquired]) -> impl Iterator<Item = (u64, u16)> {
+    acquired.iter().flat_map(|run| (run.first..=run.last).map(|offset| (offset, run.count)))
+}
+
+fn reply_of(answer: &Answer) -> (Reply, Bytes) {
+    if let Answer::Called(Ok(bytes)) = answer {
+        Reply::decode(bytes)
+    } else {
+        (Reply::Doubtful, Bytes::new())
+    }
+}
+
+impl QueueLoad {
+    pub fn new(env: &Rc<Env>) -> Rc<Self> {
+        let (limits, bytes_max) = env.pick(&[
+            (&Limits::USUAL, 1 << 20),
+            (&Limits::SMALL, 1 << 20),
+            (&Limits::SMALL, 1 << 20),
+            (&Limits::SMALL, 1 << 10),
+        ]);
+        // An absence leaves a compacted partition with a single replica.
+        let is_compacted = !env.config.absences && env.chance(150);
+        let (claims, (jobs, checkers)) = (vec![0; env.config.nodes].into(), Default::default());
+        Rc::new(Self { env: Rc::clone(env), limits, bytes_max, is_compacted, jobs, checkers, claims })
+    }
+
+    pub async fn create(&self) {
+        let env = &self.env;
+        env.create(LETTERS, 1, &[(TAKES_DEAD_LETTERS, "true")]).await;
+        env.create(
+            JOBS,
+            env.pick(&[1, 1, 2]),
+            &[("cleanup.policy", if self.is_compacted { "compact" } else { "delete" })],
+        )
+        .await;
+        let always = [
+            ("share.auto.offset.reset", "earliest"),
+            ("share.record.lock.duration.ms", "1000"),
+            ("share.delivery.count.limit", "4"),
+            (DEAD_LETTERS, LETTERS),
+        ];
+        let sometimes = [
+            ("highwater.share.order", "key"),
+            ("highwater.share.deliver.at.enable", "true"),
+            ("highwater.share.retry.backoff.ms", "50"),
+            ("share.isolation.level", "read_committed"),
+            ("errors.deadletterqueue.copy.record.enable", "true"),
+            ("share.partition.max.record.locks", "7"),
+            ("highwater.share.fair.enable", "false"),
+        ];
+        let settings = sometimes
+            .into_iter()
+            .filter(|_| env.chance(500))
+            .chain(always)
+            .map(|(key, value)| set(key, value));
+        let topic = env.partitions(JOBS)[0].topic;
+        env.commit(vec![
+            change(GROUP, Edit::Configure(settings.collect())),
+            change(GROUP, Edit::Open(Some(topic))),
+        ])
+        .await;
+    }
+
+    fn settings(&self) -> ShareSettings {
+        ShareSettings::of(self.env.image().config_of_group(GROUP))
+    }
+
+    fn checker(&self, partition: PartitionId) -> RefMut<'_, QueueChecker> {
+        RefMut::map(self.checkers.borrow_mut(), |all| all.entry(partition).or_default())
+    }
+
+    fn tenure(&self, node: usize) -> Tenure {
+        (node, self.claims.borrow()[node])
+    }
+
+    /// Sees each operation of a host.
+    pub fn on_op(&self, topic: &str, node: usize, op: &Op) {
+        if let Op::Append { records: batch, .. } = op
+            && is_ledger(topic)
+            && records(batch).any(|record| record.value == Some(&[0]))
+        {
+            self.claims.borrow_mut()[node] += 1;
+        }
+    }
+
+    /// A queue stops reading once its shard is over the budget, but brings along what it has read on another shard.
+    pub fn check_memory(&self, view: &Image, node: usize, bytes: usize) {
+        if bytes > 0 {
+            let topics = view.share_groups.get(GROUP).into_iter().flat_map(|group| group.keys());
+            let partitions =
+                topics.filter_map(|id| view.topic_by_id(*id)).flat_map(|topic| &topic.partitions);
+            let led = partitions.filter(|state| state.leader == Some(node_id(node))).count();
+            self.env.check(bytes <= led * (self.bytes_max + READ_COST_BYTES), "memory", || {
+                format!(
+                    "a shard of node {} holds {bytes} bytes for {led} queues, with a budget of {}",
+                    node_id(node),
+                    self.bytes_max
+                )
+            });
+        }
+    }
+
+    /// Produces while there is load, and returns when every job is finished.
+    pub async fn run(self: &Rc<Self>) {
+        let env = &self.env;
+        let work = async {
+            join_all((0..2).map(|_| self.produce())).await;
+            for partition in env.partitions(JOBS) {
+                env.eventually(async || self.audit(partition).await).await;
+            }
+        };
+        select(pin!(work), join_all((0..4).map(|lane| self.work(lane)))).await;
+    }
+
+    async fn produce(&self) {
+        let (env, mut writer) = (&self.env, Writer::new(&self.env));
+        while env.is_loading() {
+            let (partition, visibility) = (env.pick(&env.partitions(JOBS)), Rc::default());
+            let (mut batch, first) = (BatchWriter::default(), self.jobs.borrow().len());
+            let (ids, delayed) = (first..=first + env.below(8) as usize, env.pick(&[0, 0, 200, 900]));
+            for id in ids.clone() {
+                let key = Some(env.below(12) as u8).filter(|key| *key > 1 || self.is_compacted);
+                let due_ms = if env.strikes(delayed) { env.wall_ms() + env.below(4500) as i64 } else { 0 };
+                let due = due_ms.to_string();
+                let headers = [(DELIVER_AT_HEADER.as_bytes(), Some(due.as_bytes()))];
+                batch.push(
+                    env.wall_ms(),
+                    key.as_ref().map(std::slice::from_ref),
+                    Some(&id.to_be_bytes()),
+                    &headers,
+                );
+                self.jobs.borrow_mut().push(Job { id, key, due_ms, visibility: Rc::clone(&visibility) });
+                self.checker(partition).keys.extend(key.filter(|_| self.is_compacted).map(|key| (key, id)));
+            }
+            if let Some(base) = writer.write(partition, batch, &visibility).await {
+                for (offset, id) in (base.0..).zip(ids) {
+                    env.judge(self.checker(partition).on_placed(offset, &self.jobs.borrow()[id]));
+                }
+                if env.config.apps.meddling && !self.is_compacted && env.strikes(30) {
+                    let before = base.0.saturating_sub(env.below(30)).max(self.checker(partition).deleted);
+                    self.checker(partition).deleted = before;
+                    env.ask_leader(partition, delete_before(Offset(before))).await;
+                }
+            }
+            env.sleep(env.pace(35)).await;
+        }
+    }
+
+    async fn call(self: &Rc<Self>, session: Session, verb: Verb) -> Reply {
+        let Session { worker, node, partition } = session;
+        let (own, asked) = (Rc::clone(self), (self.env.now(), self.tenure(node)));
+        let op = Op::Call(Call::new(GROUP, worker, verb.clone()).encode());
+        let witness = move |answer: &Answer| {
+            let (reply, batches) = reply_of(answer);
+            own.env.tell(|| {
+                format!("worker {worker} at node {}, {partition}: {verb:?} gets {reply:?}", node_id(node))
+            });
+            if let Reply::Taken { acquired, .. } = reply {
+                own.on_taken(session, asked, &acquired, &batches);
+            }
+        };
+        reply_of(&self.env.send_watched(None, (node, partition), op, Box::new(witness)).await).0
+    }
+
+    fn on_taken(
+        &self,
+        Session { worker, node, partition }: Session,
+        (asked, tenure): (Instant, Tenure),
+        acquired: &[Acquired],
+        batches: &[u8],
+    ) {
+        let (env, settings, mut found) = (&self.env, self.settings(), Vec::new());
+        for batch in split(batches) {
+            found
+                .extend(records(batch).map(|record| {
+                    (offsets(batch).start.0 + u64::from(record.offset_delta), number(&record))
+                }));
+        }
+        let is_exact = each(acquired).map(|of| of.0).eq(found.iter().map(|of| of.0));
+        env.check(is_exact, NAME, || format!("{acquired:?} comes with the records {found:?}"));
+        let (tenure, wall_ms) =
+            (Some(tenure).filter(|then| *then == self.tenure(node)), env.wall_ms() + env.skew_ms(node));
+        for ((offset, count), (_, id)) in each(acquired).zip(found) {
+            let job = &self.jobs.borrow()[id.expect("only jobs are delivered")];
+            let delivery = Delivery { offset, count, worker, asked, now: env.now(), wall_ms, tenure };
+            env.judge(self.checker(partition).on_delivery(&settings, job, delivery));
+            env.counts().jobs_delivered += 1;
+        }
+    }
+
+    /// Runs one worker after the other. Each stays with its node for as long as that serves it.
+    async fn work(self: &Rc<Self>, lane: usize) {
+        let env = &self.env;
+        loop {
+            let partitions = env.partitions(JOBS);
+            let partition = partitions[lane % partitions.len()];
+            let view = if env.strikes(400) { env.image_of(env.any_node()) } else { env.image() };
+            let node =
+                view.partition(partition).and_then(|state| state.leader).map_or(0, crate::net::index_of);
+            let session = Session { worker: env.executor.number(), node, partition };
+            while self.take_and_settle(session).await && !env.chance(100) {}
+            env.rest(5..60).await;
+        }
+    }
+
+    /// Returns whether the session goes on.
+    async fn take_and_settle(self: &Rc<Self>, session: Session) -> bool {
+        let env = &self.env;
+        let want = Want { records: 1 + env.below(6) as u32, bytes: 500, has_company: false };
+        let Reply::Taken { acquired, .. } = self.call(session, Verb::Take(want)).await else { return false };
+        if acquired.is_empty() {
+            return self.call(session, Verb::Watch(300)).await == Reply::Done;
+        }
+        env.rest(
+            0..if env.strikes(20) {
+                1500
+            } else if env.strikes(300) {
+                150
+            } else {
+                5
+            },
+        )
+        .await;
+        if env.strikes(15) {
+            return false;
+        }
+        let (leaves, mut verdicts, mut kinds) = (env.strikes(30), Vec::new(), Vec::new());
+        for (offset, _) in each(&acquired) {
+            let is_poison = offset % 23 == 0;
+            let kind = if leaves || is_poison || env.strikes(150) {
+                Kind::Release
+            } else if env.strikes(80) {
+                Kind::Reject
+            } else {
+                Kind::Accept
+            };
+            self.checker(session.partition).on_verdict(session.worker, offset, kind);
+            Verdict { first: offset, last: offset, kind }.push(&mut verdicts);
+            kinds.push(kind);
+        }
+        let reply = self.call(session, if leaves { Verb::Leave } else { Verb::Settle(verdicts) }).await;
+        if leaves || reply != Reply::Done {
+            return false;
+        }
+        for ((offset, count), kind) in each(&acquired).zip(kinds) {
+            self.checker(session.partition).on_confirmed(env.now(), offset, count, kind);
+        }
+        true
+    }
+
+    async fn audit(self: &Rc<Self>, partition: PartitionId) -> Result<(), String> {
+        let env = &self.env;
+        let end = env.high_watermark(partition).await?.0;
+        // Any node passes this on to the leader.
+        match self.call(Session { worker: 0, node: env.any_node(), partition }, Verb::Describe).await {
+            Reply::Status(status) if status.start >= end => {}
+            other => return Err(format!("{partition} ends at {end}, and its queue says {other:?}")),
+        }
+        let mut letters = Vec::new();
+        for letter in env.read_topic(LETTERS).await?.iter().flat_map(|batch| records(batch)) {
+            let field = |name: &str| -> Option<u64> {
+                let (_, value) = letter.headers().find(|(key, _)| key.ends_with(name.as_bytes()))?;
+                str::from_utf8(value?).ok()?.parse().ok()
+            };
+            let is_own = letter.headers().any(|(_, value)| value == Some(JOBS.as_bytes()));
+            letters.extend(
+                field("offset").filter(|_| is_own && field("partition") == Some(partition.index.0.into())),
+            );
+        }
+        env.counts().dead_letters += letters.len() as u64;
+        env.judge(self.checker(partition).audit(&self.settings(), end, &letters));
+        Ok(())
+    }
+}

@@ -1,0 +1,196 @@
+//! Clients of a replicated service. They check that each call, timer, message and emitted record has one effect, that
+//! queries are linearizable, and that a log is trimmed only behind a stored snapshot.
+
+mod relay;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::future::{join, join_all};
+use futures_util::stream::FuturesUnordered;
+use highwater::metadata::services::snapshots_of;
+use highwater::service::{Message as _, Reply as _};
+use highwater_services::caller::{Caller, Mode};
+use highwater_services::service::Program;
+use highwater_services::wire::{Items, Request, Response, Stage};
+use highwater_shards::ids::PartitionId;
+use highwater_shards::mail::{Answer, Op};
+use rkyv::util::AlignedVec;
+
+pub use self::relay::OUTPUT;
+use self::relay::{Command, Relay, STEPS};
+use super::env::{Env, MS};
+use crate::checkers::batches::{number, records};
+use crate::net::index_of;
+
+pub const SERVICE: &str = "relay";
+const NAME: &str = "services";
+
+pub fn program() -> Program {
+    Program::new(SERVICE, Relay::default)
+}
+
+pub struct ServiceLoad {
+    env: Rc<Env>,
+    calls: Cell<u64>,
+    /// The marks of the snapshots that were stored.
+    stored: RefCell<BTreeSet<(PartitionId, u64)>>,
+}
+
+/// A client calls one partition, and queries it on another connection.
+struct Client {
+    id: u64,
+    partition: PartitionId,
+    made: Cell<u64>,
+    answered: Cell<u64>,
+}
+
+impl ServiceLoad {
+    pub fn new(env: &Rc<Env>) -> Self {
+        Self { env: Rc::clone(env), calls: Cell::new(0), stored: RefCell::default() }
+    }
+
+    pub async fn create(&self) {
+        let env = &self.env;
+        let (partitions, commit) =
+            (1 + env.below(2), ("highwater.commit", env.pick(&["quorum", "quorum", "isr"])));
+        env.create(&snapshots_of(SERVICE), partitions, &[("highwater.service", "snapshots"), commit]).await;
+        env.create(SERVICE, partitions, &[("highwater.service", "log"), commit]).await;
+        env.create(OUTPUT, 1, &[]).await;
+    }
+
+    pub fn on_stored(&self, partition: PartitionId, mark: u64) {
+        self.stored.borrow_mut().insert((partition, mark));
+    }
+
+    /// Sees each operation of a host.
+    pub fn on_op(&self, topic: &str, partition: PartitionId, op: &Op) {
+        if let (Op::DeleteRecords { before: Some(before), .. }, SERVICE) = (op, topic) {
+            let is_stored = self.stored.borrow().contains(&(partition, before.0));
+            self.env
+                .check(is_stored, NAME, || format!("{partition} is trimmed to {before} without a snapshot"));
+        }
+    }
+
+    /// Makes calls while there is load, and returns when all that follows from them has happened.
+    pub async fn run(&self) {
+        let client = async |partition| {
+            let client =
+                Client { id: self.env.executor.number(), partition, made: 0.into(), answered: 0.into() };
+            join(self.converse(&client, Mode::Calls), self.converse(&client, Mode::Queries)).await;
+        };
+        join_all(self.env.partitions(SERVICE).into_iter().map(client)).await;
+        self.env.eventually(async || self.check_output().await).await;
+    }
+
+    async fn ask(&self, to: (usize, PartitionId), request: Bytes) -> (Response, Bytes) {
+        match self.env.send(None, to, Op::Call(request)).await {
+            Answer::Called(Ok(response)) => Response::decode(&response),
+            other => (Response::Again(format!("{other:?}")), Bytes::new()),
+        }
+    }
+
+    /// Returns a command or query, and the lowest answer that it may get.
+    fn next_item(&self, client: &Client, mode: Mode) -> (AlignedVec, u64) {
+        let mut item = AlignedVec::new();
+        if mode != Mode::Calls {
+            client.id.encode(&mut item);
+            return (item, client.answered.get());
+        }
+        let id = self.calls.replace(self.calls.get() + 1);
+        Command::Call { client: client.id, id, delay_ms: self.env.below(500) as i64 }.encode(&mut item);
+        client.made.set(client.made.get() + 1);
+        (item, client.made.get())
+    }
+
+    async fn converse(&self, client: &Client, mode: Mode) {
+        let (env, partition) = (&self.env, client.partition);
+        let mut caller = Caller::new(mode, env.below(u64::MAX), Duration::from_secs(3600));
+        let (mut expected, mut in_flight) = (VecDeque::new(), FuturesUnordered::new());
+        let (mut node, mut next, mut since, mut obstacle) = (0, env.now(), env.now(), String::new());
+        while env.is_loading() || !caller.is_idle() {
+            if env.now() >= next {
+                next = env.now() + if env.chance(300) { MS / 10 } else { env.pace(30) };
+                if env.is_loading() {
+                    let (item, least) = self.next_item(client, mode);
+                    caller.push(&item, || (env.now(), ()));
+                    expected.push_back(least);
+                }
+            }
+            while let Some((token, request)) = caller.poll_request() {
+                in_flight.push(async move { (token, self.ask((node, partition), request).await) });
+            }
+            let wait = caller.poll_timeout().map_or(next, |due| due.min(next)).since(env.now());
+            if in_flight.is_empty() {
+                env.sleep(wait).await;
+            } else if let Some((token, response)) = env.within(wait, in_flight.next()).await.flatten() {
+                // A client stays with a deposed leader for as long as that answers.
+                if let Response::Again(why) = &response.0 {
+                    (node, obstacle) = (env.leader(partition).unwrap_or(node), why.clone());
+                }
+                caller.on_response(env.now(), token, response);
+            }
+            caller.on_timeout(env.now());
+            while let Some(((), answers)) = caller.poll_ended() {
+                env.check(answers.is_ok(), NAME, || format!("{partition}: {answers:?}"));
+                for answer in Items(&answers.unwrap_or_default()) {
+                    let answer = answer.ok().and_then(|bytes| u64::decode(bytes, &mut AlignedVec::new()));
+                    self.check_answer(client, mode, answer, expected.pop_front());
+                }
+            }
+            env.check_progress(&mut since, || format!("{mode:?} to {partition} get no answer: {obstacle}"));
+        }
+    }
+
+    fn check_answer(&self, client: &Client, mode: Mode, answer: Option<u64>, least: Option<u64>) {
+        let most = if mode == Mode::Calls { least } else { Some(client.made.get()) };
+        self.env.check((least..=most).contains(&answer), NAME, || {
+            format!("{mode:?} to {} count {answer:?} calls, where {least:?} were due", client.partition)
+        });
+        client.answered.set(client.answered.get().max(answer.unwrap_or(0)));
+        self.env.counts().service_answers += 1;
+    }
+
+    async fn check_output(&self) -> Result<(), String> {
+        let (batches, mut seen) = (self.env.read_topic(OUTPUT).await?, BTreeSet::new());
+        for record in batches.iter().flat_map(|batch| records(batch)) {
+            let step = (record.key.map(String::from_utf8_lossy), number(&record));
+            self.env.check(seen.insert(step.clone()), NAME, || format!("{step:?} is emitted twice"));
+        }
+        let due = STEPS.len() * self.calls.get() as usize;
+        if seen.len() == due {
+            return Ok(());
+        }
+        Err(format!(
+            "{} of {due} records are emitted; the replicas: {:?}",
+            seen.len(),
+            self.check_replicas().await
+        ))
+    }
+
+    async fn check_replicas(&self) -> Result<(), String> {
+        let image = self.env.image();
+        for partition in self.env.partitions(SERVICE) {
+            let end = self.env.high_watermark(partition).await?;
+            for node in image.partition(partition).iter().flat_map(|state| &state.replicas) {
+                match self.ask((index_of(*node), partition), Request::Describe.encode(&[])).await.0 {
+                    Response::Status(of)
+                        if of.stage == Stage::Running && of.applied >= end.0 && of.problem.is_none() => {}
+                    other => {
+                        return Err(format!("{partition} ends at {end}, and node {node} says {other:?}"));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that every replica has the whole state, and has found no other replica's to differ.
+    pub async fn audit(&self) {
+        self.env.eventually(async || self.check_replicas().await).await;
+    }
+}

@@ -1,0 +1,154 @@
+//! Lets other clusters loose on the bucket as the simulated one has left it at some moment: one that restores it, one that
+//! has come back from an older backup, and one that takes it over.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use highwater::metadata::command::{Command, CreateTopic, RegisterNode};
+use highwater::metadata::image::{FeatureLevel, Image, Incarnation};
+use highwater::metadata::tiers::Span;
+use highwater_shards::ids::{Offset, PartitionId, TopicId};
+use highwater_shards::mail::tier::{Backlog, Job};
+use highwater_shards::mail::{Answer, ReadOut};
+use highwater_tier::format::{object_name, offsets_number, parse_name};
+use highwater_tier::{Consent, Fault, Restore, Tier, World as _};
+
+use super::world::{INTERVAL, Store, TierWorld};
+use super::{CHECKED, KEPT};
+use crate::checkers::broken;
+use crate::checkers::histories::NAME;
+use crate::net::{index_of, node_id};
+
+type Standby = Rc<Tier<TierWorld>>;
+
+/// Restores the bucket into a new cluster of one node.
+pub async fn take_over(store: &Rc<Store>) -> Result<(Standby, Restore), Fault> {
+    let (mut image, node, feature_level) = (Image::default(), node_id(0), FeatureLevel::HIGHEST);
+    image.cluster_id = "successor".into();
+    let tier = store.tier(0, Some(Arc::new(image)));
+    let world = &tier.world;
+    world.apply(Command::RegisterNode(RegisterNode {
+        node,
+        incarnation: Incarnation(1),
+        feature_level,
+        ..Default::default()
+    }));
+    world.apply(Command::SetFeatureLevel(feature_level));
+    world.apply(Command::UnfenceNode { node, epoch: world.image().nodes[&node].epoch });
+    world.apply(Command::TakeControl { node, term: 1 });
+    let (mut plan, mut consent) = (tier.plan_restore().await?, Consent::default());
+    (consent.force, consent.accept_loss) = (true, true);
+    plan.confirm(consent)?;
+    tier.await_topics(&plan).await?;
+    for (id, topic) in (1..).zip(&plan.topics) {
+        world.apply(Command::CreateTopics(vec![CreateTopic {
+            id: TopicId(id),
+            name: topic.name.clone(),
+            replicas: vec![vec![node]; topic.partitions],
+            config: vec![("remote.storage.enable".into(), "true".into())],
+            automatic: false,
+        }]));
+    }
+    tier.take_over(&plan).await?;
+    Ok((tier, plan))
+}
+
+/// Restores a copy of the bucket, which may lack one object. All committed records of the others must come back.
+pub async fn restore(original: &Store) {
+    let (env, store, image) = (&original.env, original.copy(), original.env.image());
+    let histories = store.bucket.borrow().histories.clone();
+    let (mut owed, mut objects) = (Vec::new(), Vec::new());
+    for (name, partition) in
+        CHECKED.iter().flat_map(|name| env.partitions(name).into_iter().map(move |of| (name, of)))
+    {
+        let Some((folder, history)) = image.history(partition) else { continue };
+        let live = histories[&partition]
+            .live(history)
+            .map(|span| Span { base: span.base.max(history.start), ..*span });
+        owed.push((name, partition, Vec::from_iter(live)));
+        let telling =
+            history.spans.iter().filter(|span| span.level > 0).chain(history.spans.iter().rev().take(3));
+        objects.extend(telling.map(|span| (folder, span.extent.object)));
+    }
+    if objects.is_empty() {
+        return;
+    }
+    if env.chance(600) {
+        let (folder, object) = env.pick(&objects);
+        env.tell(|| format!("a restore lacks {}", object_name(folder, object)));
+        store.bucket.borrow_mut().objects.remove(&object_name(folder, object));
+        owed.iter_mut().for_each(|(.., spans)| spans.retain(|span| span.extent.object != object));
+    }
+    owed.retain(|(.., spans)| !spans.is_empty());
+    let has_offsets = store.bucket.borrow().objects.keys().any(|name| offsets_number(name).is_some());
+    let (tier, plan) = match take_over(&store).await {
+        Ok(restored) => restored,
+        Err(fault) => return env.check(owed.is_empty(), NAME, || format!("a restore fails: {fault}")),
+    };
+    let has_topic = plan.topics.iter().any(|topic| topic.name == KEPT);
+    env.check(!(has_offsets && has_topic && plan.offsets.is_empty()), NAME, || {
+        "a restore has lost a group's offsets".into()
+    });
+    for outcome in
+        join_all(owed.iter().map(|(name, partition, spans)| replay(&tier, name, *partition, spans))).await
+    {
+        env.judge(outcome.map_err(|why| broken(NAME, format!("after a restore: {why}"))));
+    }
+    env.counts().restores += 1;
+}
+
+async fn replay(tier: &Standby, topic: &str, original: PartitionId, spans: &[Span]) -> Result<(), String> {
+    let restored =
+        tier.world.image().topic(topic).ok_or(format!("{topic} is missing"))?.partition_id(original.index);
+    for span in spans {
+        let mut from = span.base;
+        while from < span.end {
+            let ends = ReadOut { high_watermark: Offset(u64::MAX), ..ReadOut::default() };
+            let job = Job::Read { from, bytes_max: 1, first_whole: true, is_committed: false, ends };
+            let records = match Rc::clone(tier).answer(restored, job).await {
+                Answer::Read(Ok(out)) if !out.records.is_empty() => out.records,
+                other => return Err(format!("{original} cannot be read at {from}: {other:?}")),
+            };
+            let mut bucket = tier.world.store.bucket.borrow_mut();
+            from = bucket
+                .histories
+                .entry(original)
+                .or_default()
+                .on_batches(from, records.iter().map(|batch| &batch[..]))
+                .map_err(|why| format!("{original}: {why}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Starts a node from the metadata `backup`, which was taken together with the copy `then` of the bucket.
+pub async fn go_back(original: &Store, (backup, then): (Arc<Image>, Rc<Store>)) {
+    let (env, now, image) = (&original.env, original.copy(), original.env.image());
+    let partition = env.partitions(KEPT)[0];
+    let (Some(state), Some(was), Some(controller)) =
+        (backup.partition(partition), backup.tiered(partition), backup.controller)
+    else {
+        return;
+    };
+    let last = image.history(partition).and_then(|(_, history)| history.spans.last());
+    let Some(last) = last.filter(|span| span.extent.object >= backup.tiers.object_next) else { return };
+
+    now.bucket.borrow_mut().frozen = Some("a cluster from an older backup");
+    env.within(6 * INTERVAL, now.tier(index_of(controller), Some(Arc::clone(&backup))).run()).await;
+
+    // If the bucket shows no trace of later uploads, they may still be on their way.
+    let Some(leader) = state.leader else { return };
+    then.bucket.borrow_mut().histories = now.bucket.take().histories;
+    let tier = then.tier(index_of(leader), Some(Arc::clone(&backup)));
+    let backlog =
+        Backlog { partition, leads: Some(state.leader_epoch), from: was.end, below: last.end, bytes: 1 };
+    tier.world.backlog.set(Some(backlog));
+    env.within(6 * INTERVAL, tier.run()).await;
+    for (_, object, _) in then.bucket.borrow().objects.keys().filter_map(|name| parse_name(name)) {
+        let is_taken = (backup.tiers.object_next..image.tiers.object_next).contains(&object);
+        env.check(!is_taken, NAME, || {
+            format!("a cluster from an older backup uses the number {object} again")
+        });
+    }
+}

@@ -1,0 +1,74 @@
+//! Carries out what the threads of nodes and the cluster's operators ask for.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::ids::{ConnId, PartitionId, ShardId};
+use highwater_shards::mail::{Op, ReplyTo, ShardMail, Token};
+use highwater_shards::shard::{ClientInput, Input};
+
+use super::nodes::Node;
+use super::{Builder, Event, Fault, Phase, World};
+use crate::checkers::Verdict;
+use crate::disk::Crash;
+use crate::plane::Plane;
+use crate::turn::Item;
+
+/// The sender of the operations that come from a node's other threads.
+pub(super) const THREADS: ShardId = ShardId(u16::MAX);
+
+/// Each `usize` is the index of a node.
+pub enum Intervention {
+    /// An operation from a thread of the node. Its answers go to [`Plane::on_answer`].
+    Op(usize, ShardId, Token, PartitionId, Op),
+    Knock(usize, ShardId),
+    /// Has no effect once the faults are over.
+    Fault(Fault, Duration),
+    /// Kills the node once all replicas are whole, and keeps it down.
+    TakeDown(usize),
+    BringBack {
+        node: usize,
+        has_new_disk: bool,
+    },
+}
+
+impl<B: Builder> World<B> {
+    pub(super) fn intervene(&mut self, intervention: Intervention) -> Verdict {
+        match intervention {
+            Intervention::Op(node, shard, token, partition, op) => {
+                let reply_to = ReplyTo { shard: THREADS, conn: ConnId(0), token };
+                self.deliver(
+                    node,
+                    shard,
+                    Item::Input(Input::Mail(ShardMail::Op { reply_to, partition, op })),
+                );
+            }
+            Intervention::Knock(node, shard) => {
+                let knock = ClientInput::Frame { conn: ConnId::INSIDE, frame: Bytes::new() };
+                self.deliver(node, shard, Item::Input(Input::Client(knock)));
+            }
+            Intervention::Fault(fault, lasts) if self.phase == Phase::Faults => {
+                return self.inflict_for(fault, lasts);
+            }
+            Intervention::Fault(..) => {}
+            Intervention::TakeDown(node) => self.after(Duration::ZERO, Event::TakeDown(node)),
+            Intervention::BringBack { node, has_new_disk } => {
+                if has_new_disk {
+                    self.nodes[node] = Node::new(node, &self.config);
+                    self.plane.replace_disk(node);
+                }
+                self.net.node_mut(node).is_kept_down = false;
+                self.after(Duration::ZERO, Event::Restart(node));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn take_down(&mut self, node: usize) {
+        if !self.is_unharmed() || self.unrepaired().is_some() || self.absence.is_some() {
+            return self.after(Duration::from_millis(10), Event::TakeDown(node));
+        }
+        self.net.node_mut(node).is_kept_down = true;
+        self.crash(node, Crash::Kill);
+    }
+}
