@@ -23,6 +23,7 @@ pub(crate) const LEASE: Duration = Duration::from_millis(250);
 /// The value of a record of the ledger. A later format is a further variant.
 #[derive(Serialize, Deserialize)]
 enum Entry<'a> {
+    /// The stray marker of a transaction reads as one too, for the writer as for all readers.
     Claim,
     /// A part of a [`Write`], which counts only with all of its parts.
     Piece {

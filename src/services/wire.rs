@@ -306,6 +306,10 @@ impl Head {
 
     /// Returns `None` for a batch that no service has written.
     pub fn decode(header: &BatchHeader, batch: &[u8]) -> Result<Option<Self>, String> {
+        // A transaction leaves its marker also in a partition that has refused its records.
+        if header.attributes.is_control() {
+            return Ok(None);
+        }
         let first = records(header, batch).next().and_then(|record| record.key);
         let Some((&[entry_format, format], head)) = first.and_then(<[u8]>::split_first_chunk) else {
             return Ok(None);
