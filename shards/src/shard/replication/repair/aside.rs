@@ -26,7 +26,9 @@ impl Replication {
         let partition = &replicas.partitions[slot];
         // The high watermark lags, so the records behind it may have been acknowledged too.
         let committed = from..partition.log_end();
-        if self.repairs.set_aside.get(&slot) == Some(&committed) {
+        // The file begins with a whole batch, and another history may end within that.
+        let covers = |done: &Range<Offset>| done.start <= from && done.end == committed.end;
+        if self.repairs.set_aside.get(&slot).is_some_and(covers) {
             self.repairs.set_aside.remove(&slot);
             return true;
         }
