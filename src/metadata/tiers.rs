@@ -103,12 +103,24 @@ impl History {
     }
 }
 
+/// `OrdMap` itself would reserve memory for as many entries as the input claims to have.
+fn read_map<'a, D, K, V>(input: D) -> Result<OrdMap<K, V>, D::Error>
+where
+    D: serde::Deserializer<'a>,
+    K: Deserialize<'a> + Ord + Clone,
+    V: Deserialize<'a> + Clone,
+{
+    Ok(std::collections::BTreeMap::<K, V>::deserialize(input)?.into_iter().collect())
+}
+
 /// The histories of one topic.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Shelf {
     pub folder: Folder,
+    #[serde(deserialize_with = "read_map")]
     pub histories: OrdMap<PartitionIndex, Arc<History>>,
     /// The objects of which only some spans are dropped, and how many.
+    #[serde(deserialize_with = "read_map")]
     pub worn: OrdMap<u64, u32>,
     /// The leader epoch with which partitions begin. It is above all epochs of a restored history.
     pub epoch: LeaderEpoch,
@@ -137,11 +149,15 @@ pub enum Garbage {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Tiers {
     /// One for each tiered topic.
+    #[serde(deserialize_with = "read_map")]
     pub shelves: OrdMap<TopicId, Shelf>,
     /// Restored histories whose topics are not created yet, by name.
+    #[serde(deserialize_with = "read_map")]
     pub awaited: OrdMap<String, Shelf>,
+    #[serde(deserialize_with = "read_map")]
     pub intents: OrdMap<u64, Intent>,
     /// Each may be deleted once the bucket has a manifest of this revision, which no longer needs it.
+    #[serde(deserialize_with = "read_map")]
     pub garbage: OrdMap<Garbage, Revision>,
     pub object_next: u64,
 }

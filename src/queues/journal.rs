@@ -74,7 +74,7 @@ impl Replay {
         }
         for (group, change) in write.groups {
             match change {
-                Some(change) => self.states.entry(group).or_default().apply(change),
+                Some(change) => self.states.entry(group).or_default().apply(change)?,
                 None => _ = self.states.remove(&group),
             }
         }

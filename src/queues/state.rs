@@ -147,7 +147,8 @@ impl State {
         }
     }
 
-    pub fn apply(&mut self, change: Change) {
+    /// Returns `None` if no writer can have made the change.
+    pub fn apply(&mut self, change: Change) -> Option<()> {
         if change.is_whole {
             *self = Self::default();
         }
@@ -155,10 +156,12 @@ impl State {
         (self.taken, self.leader_epoch) = (Some(self.next), change.leader_epoch);
         let mut end = 0;
         for (gap, len, slot) in change.slots {
-            (end + gap..end + gap + len).for_each(|offset| _ = set(&mut self.slots, offset, slot));
-            end += gap + len;
+            let first = gap.checked_add(end)?;
+            end = first.checked_add(len).filter(|end| *end <= self.next)?;
+            (first..end).for_each(|offset| _ = set(&mut self.slots, offset, slot));
         }
         change.deferred.into_iter().for_each(|(first, range)| _ = set(&mut self.deferred, first, range));
+        Some(())
     }
 }
 

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use highwater_metadata::apply::PARTITIONS_PER_TOPIC_MAX;
 use highwater_shards::batch::{Attributes, BatchProducer, BatchWriter};
 use highwater_shards::ids::{ProducerEpoch, ProducerId, Sequence};
 use serde::{Deserialize, Serialize};
@@ -36,6 +37,10 @@ pub(crate) struct Route {
 impl Outbox {
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub fn is_consistent(&self) -> bool {
+        self.bytes == self.shipments.iter().map(|(bytes, _)| bytes.len()).sum::<usize>()
     }
 
     /// Adds items that stay in one shipment. `entry` is the offset of the entry that is being applied.
@@ -101,13 +106,14 @@ impl Outbox {
                 let sequence = &mut sequences[partition as usize];
                 *sequence = (*sequence + 1) & i32::MAX as u32;
             }
-            sequences.resize(sequences.len().max(partitions as usize), 0);
+            sequences.resize(sequences.len().max(partitions as usize).min(PARTITIONS_PER_TOPIC_MAX), 0);
         }
     }
 
     pub fn on_route(&mut self, number: u64, old: Option<u64>, producer: u64, partitions: u32) {
         if number == self.number && old == self.route.as_ref().map(|route| route.producer) {
-            self.route = Some(Route { producer, sequences: vec![0; partitions as usize] });
+            let sequences = vec![0; PARTITIONS_PER_TOPIC_MAX.min(partitions as usize)];
+            self.route = Some(Route { producer, sequences });
         }
     }
 }

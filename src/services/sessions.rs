@@ -38,6 +38,12 @@ impl Sessions {
         self.by_id.len()
     }
 
+    pub fn is_consistent(&self) -> bool {
+        let responses = self.by_id.values().flat_map(|session| &session.responses);
+        self.answer_bytes == responses.map(Bytes::len).sum::<usize>()
+            && self.by_use.iter().all(|(at, (_, id))| self.by_id.get(id).is_some_and(|of| of.used_at == *at))
+    }
+
     pub fn open(&mut self, id: SessionId, time_ms: i64) {
         self.by_id.insert(id, Session { used_at: id.offset, ..Session::default() });
         self.by_use.insert(id.offset, (time_ms, id));

@@ -13,6 +13,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::books::Books;
 use crate::message::{check_format, format};
+use crate::outbox::Outbox;
 use crate::service::{Machine, Program, Turn};
 use crate::sessions::Sessions;
 use crate::wire::{Entry, Head, Items, Response, Saved, SessionId, Void, put, put_item, records};
@@ -220,6 +221,10 @@ impl State {
         saved.read_exact(&mut len)?;
         (&mut *saved).take(u64::from_le_bytes(len)).read_to_end(&mut own)?;
         let own: Own = postcard::from_bytes(&own).map_err(io::Error::other)?;
+        let mut outboxes = own.books.partitions.values().chain(own.books.topics.values());
+        if !(own.sessions.is_consistent() && outboxes.all(Outbox::is_consistent)) {
+            return Err(io::Error::other("it is damaged"));
+        }
         if own.books.version > program.version {
             return Err(io::Error::other(too_new(own.books.version, program)));
         }
