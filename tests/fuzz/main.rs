@@ -1,5 +1,5 @@
-//! Fuzzes the decoders of the log's files, of gossip datagrams and of the frames between shards. Each input is a
-//! damaged copy of a file from a corpus.
+//! Fuzzes the decoders of the log's files, gossip datagrams, the frames between shards, queues, services and the bucket.
+//! Each input is a damaged copy of a file from a corpus.
 //!
 //! Each target (`target.rs`) compares what its decoder reads from the good file with what it reads from the damaged
 //! copy. A run depends only on its seed. There are two kinds of damage:
@@ -13,10 +13,14 @@
     reason = "driver: a deadline for the whole, and a thread that notices a run that hangs"
 )]
 
+mod bucket;
 mod checkpoint;
+mod frames;
 mod journal;
 mod mutate;
+mod queue;
 mod segment;
+mod service;
 mod stream;
 mod swim;
 mod target;
@@ -35,9 +39,10 @@ use highwater_sim::rng::Rng;
 use target::{Target, targets};
 
 const USAGE: &str = "\
-Fuzzes the decoders of the log's files, of gossip and of replication. Every failure names the seed and the command that runs it again.
+Fuzzes the decoders of the log's files, gossip, replication, queues, services and the bucket.
+Every failure names the seed and the command that runs it again.
 
-  --target NAME   journal, segment, index, checkpoint, swim or stream (default: all of them)
+  --target NAME   journal, segment, index, checkpoint, swim, stream, queue, service or bucket (default: all of them)
   --seed N        the first seed (default: 0)
   --runs N        so many seeds of each target (default: 10000; with --seed: 1)
   --seconds N     ends after so long, whatever is left of the runs (without --runs: goes on that long)

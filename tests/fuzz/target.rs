@@ -2,7 +2,7 @@
 
 use highwater_sim::rng::Rng;
 
-use crate::{checkpoint, journal, segment, stream, swim};
+use crate::{bucket, checkpoint, journal, queue, segment, service, stream, swim};
 
 /// A fuzz target: a decoder, and the checks that decide whether its output is correct. To fuzz another decoder,
 /// implement this trait and add the new type to [`targets`].
@@ -13,11 +13,19 @@ pub trait Target {
     /// Generates the files of the corpus, with their names.
     fn generate(&self) -> Vec<(&'static str, Vec<u8>)>;
 
+    /// A format without them relies on those of the log or of the connection, so any damage to it is hostile.
+    fn has_checksums(&self) -> bool {
+        true
+    }
+
     /// Corrects the CRCs of a damaged file, as far as its structure can still be recognized.
-    fn seal(&self, bytes: &mut [u8]);
+    fn seal(&self, _bytes: &mut [u8]) {}
 
     /// Decodes `bytes`, a damaged copy of the corpus file `good`. Checks that all decoded data also occurs in `good`.
-    fn damaged(&self, rng: &mut Rng, good: &[u8], bytes: &[u8]) -> Result<(), String>;
+    fn damaged(&self, rng: &mut Rng, _good: &[u8], bytes: &[u8]) -> Result<(), String> {
+        assert!(!self.has_checksums(), "{} needs an oracle for plain damage", self.name());
+        self.hostile(rng, bytes)
+    }
 
     /// Decodes `bytes`, a damaged file whose CRCs were recomputed to match. The decoder cannot detect such damage, so
     /// this checks only that its output is self-consistent.
@@ -32,6 +40,9 @@ pub fn targets() -> Vec<Box<dyn Target>> {
         Box::new(checkpoint::Parsed),
         Box::new(swim::Received),
         Box::new(stream::Spoken),
+        Box::new(queue::Worked),
+        Box::new(service::Called),
+        Box::new(bucket::Restored),
     ]
 }
 

@@ -45,7 +45,7 @@ fn files_that_were_not_damaged_pass_every_oracle() {
 
 #[test]
 fn wrong_data_under_right_crcs_is_seen_by_every_oracle() {
-    for target in targets() {
+    for target in targets().into_iter().filter(|target| target.has_checksums()) {
         let (_, good) = &target.generate()[1];
         let mut caught = 0;
         for seed in 0..200 {
@@ -89,7 +89,7 @@ fn sealed_damage_gets_behind_the_crcs() {
 
 #[test]
 fn no_bit_flip_and_no_cut_of_a_small_file_makes_wrong_data_pass() {
-    for target in targets() {
+    for target in targets().into_iter().filter(|target| target.has_checksums()) {
         for (name, good) in target.generate() {
             if good.len() > 20_000 {
                 continue;

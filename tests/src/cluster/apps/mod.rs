@@ -32,6 +32,7 @@ use self::env::{Env, MS};
 use self::queues::QueueLoad;
 use self::services::ServiceLoad;
 use self::tier::TierLoad;
+pub use self::tier::restore_alone;
 use super::controls::Event;
 use super::plane::Cx;
 use crate::checkers::Violation;

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use highwater::metadata::command::{Command, CreateTopic, RegisterNode};
 use highwater::metadata::image::{FeatureLevel, Image, Incarnation};
@@ -14,10 +15,14 @@ use highwater_shards::mail::{Answer, ReadOut};
 use highwater_tier::format::{object_name, offsets_number, parse_name};
 use highwater_tier::{Consent, Fault, Restore, Tier, World as _};
 
+use super::bucket::Bucket;
 use super::world::{INTERVAL, Store, TierWorld};
 use super::{CHECKED, KEPT};
+use crate::checkers::batches::offsets;
 use crate::checkers::broken;
 use crate::checkers::histories::NAME;
+use crate::cluster::apps::env::Env;
+use crate::config::Config;
 use crate::net::{index_of, node_id};
 
 type Standby = Rc<Tier<TierWorld>>;
@@ -98,15 +103,46 @@ pub async fn restore(original: &Store) {
     env.counts().restores += 1;
 }
 
+fn read_one(from: Offset) -> Job {
+    let ends = ReadOut { high_watermark: Offset(u64::MAX), ..ReadOut::default() };
+    Job::Read { from, bytes_max: 1, first_whole: true, is_committed: false, ends }
+}
+
+/// Restores these objects without a cluster around them, for the fuzzer. Returns the first batches that can be read then.
+pub fn restore_alone(objects: impl IntoIterator<Item = (String, Bytes)>) -> Vec<Bytes> {
+    let env = Env::new(&Config::of_seed(0, false));
+    let objects = objects.into_iter().map(|(name, bytes)| (name, (bytes, 0))).collect();
+    let (store, (served, batches)) =
+        (Store::new(&env, Bucket { objects, ..Bucket::default() }, 1000), std::sync::mpsc::channel());
+    env.spawn(None, async move {
+        let Ok((tier, _)) = take_over(&store).await else { return };
+        let (partition, mut from) =
+            (PartitionId { topic: TopicId(1), ..PartitionId::default() }, Offset::ZERO);
+        for _ in 0..4 {
+            let Answer::Read(Ok(mut out)) = Rc::clone(&tier).answer(partition, read_one(from)).await else {
+                break;
+            };
+            let Some(batch) = out.records.pop() else { break };
+            from = offsets(&batch).end;
+            served.send(batch).expect("the receiver outlives the task");
+        }
+        tier.answer(partition, Job::Search { at_ms: 1, below: from, local: Ok(None) }).await;
+    });
+    let mut next = Some(env.now());
+    while let Some(now) = next {
+        next = env.executor.run(now, &|_| now);
+    }
+    env.executor.kill(None);
+    batches.try_iter().collect()
+}
+
 async fn replay(tier: &Standby, topic: &str, original: PartitionId, spans: &[Span]) -> Result<(), String> {
     let restored =
         tier.world.image().topic(topic).ok_or(format!("{topic} is missing"))?.partition_id(original.index);
     for span in spans {
         let mut from = span.base;
         while from < span.end {
-            let ends = ReadOut { high_watermark: Offset(u64::MAX), ..ReadOut::default() };
-            let job = Job::Read { from, bytes_max: 1, first_whole: true, is_committed: false, ends };
-            let records = match Rc::clone(tier).answer(restored, job).await {
+            let records = match Rc::clone(tier).answer(restored, read_one(from)).await {
                 Answer::Read(Ok(out)) if !out.records.is_empty() => out.records,
                 other => return Err(format!("{original} cannot be read at {from}: {other:?}")),
             };

@@ -19,6 +19,7 @@ use highwater_tier::format::{TOPICS, object_name, parse_name};
 use highwater_tier::{REQUEST_TIME_MAX, Tier};
 
 use self::bucket::{Bucket, DELAY_MS};
+pub use self::drills::restore_alone;
 use self::world::{CACHE_BYTES, INTERVAL, Store, TierWorld};
 use super::env::{Env, MS};
 use super::topics::{Writer, append, delete_before, read};
