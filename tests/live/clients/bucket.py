@@ -23,7 +23,7 @@ from pathlib import Path
 from confluent_kafka import OFFSET_BEGINNING, TopicPartition
 from fleet import ADOPTING, Fleet
 from kafka.admin import OffsetSpec
-from mayhem import tell
+from mayhem_clients import tell
 from mayhem_faults import hand_off
 from rolling import DIRECT, Node
 from s3 import KEY, S3, SECRET

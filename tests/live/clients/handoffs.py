@@ -16,8 +16,7 @@ import sys
 import tempfile
 import traceback
 
-from fleet import Fleet
-from mayhem import SETTINGS, Mayhem
+from mayhem import Mayhem, found
 from mayhem_faults import hand_off
 from rolling import DIRECT
 
@@ -59,15 +58,16 @@ def main():
     parser.add_argument("--count", type=int, default=1000)
     options = parser.parse_args()
     home = pathlib.Path(tempfile.mkdtemp(prefix="handoffs-", dir=os.path.dirname(options.binary)))
-    fleet, status = Fleet(options.binary, home / "cluster", 3, SETTINGS), 0
+    fleet, status = found(options.binary, home, 3), 0
+    mayhem = Mayhem(fleet, random.randrange(1 << 32))
     try:
-        run(fleet, Mayhem(fleet, random.randrange(1 << 32)), options.count)
+        run(fleet, mayhem, options.count)
     except (Exception, KeyboardInterrupt):  # noqa: BLE001 - the nodes must end in any case
         status = 1
         for n in fleet.nodes:
             print(f"node {n}", *fleet.last_lines(n, 15), sep="\n  ", file=sys.stderr)
         traceback.print_exc()
-    fleet.close()
+    mayhem.close()
     shutil.rmtree(home)
     sys.stdout.flush()
     os._exit(status)

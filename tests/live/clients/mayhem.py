@@ -2,8 +2,11 @@
 """Four nodes with all features in use, under all faults that they are to survive:
 tests/live/clients/mayhem.py BINARY [--seconds N] [--commit isr|quorum] [--io uring,epoll] [--seed N] [--faults KIND,...]
 
-Idempotent producers write plain, compacted and short-lived topics. A group copies one of them to three such topics in
-transactions, and aborts some. Other groups read along. Meanwhile replicas move, links are cut (as root), nodes are paused,
+Idempotent producers write plain, compacted, short-lived and tiered topics. A group copies one of them to four such topics in
+transactions, and aborts some. Other groups read along, share groups work as in `queues.py`, and a service is called as in
+`services.py`. The nodes run the example `ledger`, on both back ends, and topics change between both commit rules.
+
+Meanwhile replicas move, links are cut (as root), nodes are paused,
 stopped, killed, and kept away for longer than retention and tombstones last, and the logs of one node at a time are damaged.
 During a repair more is damaged, replicas change cores, and the leader or the damaged node dies.
 
@@ -24,6 +27,7 @@ import sys
 import tempfile
 import time
 import traceback
+from collections.abc import Callable
 
 from fleet import ADOPTING, COMPACTED, Fleet
 from mayhem_checks import check_replica, describe_standstill
@@ -37,25 +41,40 @@ from mayhem_clients import (
     Reader,
     Writer,
     partitions_of,
+    tell,
 )
 from mayhem_faults import Faults, is_moving
 from network import Network
 
+from queues import Torture
+from services import LedgerClients, ServiceFaults
+
 SETTINGS = ADOPTING | {"storage.scrub_interval_ms": 30_000, "cluster.groups.consumer_session_timeout_ms": 10_000}
+SETTINGS |= {"storage.remote.interval_ms": 2000, "storage.remote.delete_delay_ms": 10_000}
 # Records at once, and the rest after them in seconds. All records of `seldom` expire between two bursts. Those of `bulk`
 # fill journal files, which are then adopted.
-LOADS = {"plain": (5, 0.5), "table": (5, 0.5), "brief": (5, 0.5), "seldom": (3, 6), "bulk": (100, 25)}
+LOADS = {"plain": (5, 0.5), "table": (5, 0.5), "brief": (5, 0.5), "tiered": (5, 0.5), "seldom": (3, 6), "bulk": (100, 25)}
 # Not to hold up each round, these need not get on in every one.
 SLOW = ("writer-seldom", "writer-bulk")
+RULES = ("isr", "quorum")
 
 
-def tell(what):
-    print(time.strftime("%T", time.gmtime()), what, file=sys.stderr, flush=True)
+def ledger_beside(binary: str) -> str:
+    ledger = pathlib.Path(binary).with_name("examples") / "ledger"
+    assert ledger.exists(), f"{ledger} is missing: `cargo build --example ledger`"
+    return str(ledger)
+
+
+def found(binary: str, home: pathlib.Path, count: int, network: Network | None = None) -> Fleet:
+    """Starts nodes with the service. Their bucket is a folder, which they reach from any network namespace."""
+    os.environ["LEDGER_PARTITIONS"] = "2"
+    settings = SETTINGS | {"storage.remote.url": (home / "bucket").resolve().as_uri()}
+    return Fleet(binary, home / "cluster", count, settings, network, program=ledger_beside(binary))
 
 
 class Mayhem:
-    def __init__(self, fleet, seed, commit=None):
-        self.rule = {"highwater.commit": commit} if commit else {}
+    def __init__(self, fleet, seed, rules=RULES):
+        self.rules = rules
         self.fleet, self.random, self.longest_wait_s = fleet, random.Random(seed), 0
         self.faults, self.may_commit, attempts = Faults(fleet, self.random), set(), itertools.count()
         self.writers = {topic: Writer(fleet, topic, *load) for topic, load in LOADS.items()}
@@ -65,17 +84,34 @@ class Mayhem:
             Reader(fleet, "plain-copy", {"client.rack": "rack-2", "session.timeout.ms": 10_000}, self.may_commit),
         ]
         self.clients = [*self.writers.values(), *self.processors, *self.readers]
+        self.queues, self.service = Torture(fleet, seed, self.writers), LedgerClients(fleet, ledger_beside(fleet.binary))
+
+    def rule(self) -> dict[str, str]:
+        return {"highwater.commit": self.random.choice(self.rules)}
+
+    def commit_rules(self, n: int) -> None:
+        """A node dies just after topics have changed their rule."""
+        for topic in self.random.sample([*TOPICS, "ledger"], 5):
+            self.fleet.alter(topic, "highwater.commit", self.random.choice(self.rules))
+        self.faults.kill(n)
+
+    def kinds(self) -> dict[str, Callable[[int], None]]:
+        of_service = ServiceFaults(self.fleet, self.random)
+        more = [self.commit_rules, self.queues.kill_worker, self.queues.pause_workers, of_service.stray_transaction, of_service.replaced_disk]
+        return self.faults.kinds() | {kind.__name__: kind for kind in more}
 
     def begin(self):
         self.fleet.settle()
         for topic in INTERNAL:
             # Fewer partitions than the usual 50 make restarts cheap, and short segments are compacted.
-            config = COMPACTED | {"segment.bytes": 50_000} | self.rule
+            config = COMPACTED | {"segment.bytes": 50_000} | self.rule()
             self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in range(3)], config)
         for topic, config in TOPICS.items():
-            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config | self.rule)
+            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config | self.rule())
         for client in self.clients:
             client.thread.start()
+        self.service.start()
+        self.queues.start()
         self.await_progress()
 
     def await_clients(self, what, behind):
@@ -101,6 +137,14 @@ class Mayhem:
     def await_progress(self):
         before = {client: client.progress for client in self.clients if client.name not in SLOW}
         self.await_clients("all clients to get on", lambda: [c for c, progress in before.items() if c.progress <= progress])
+        self.service.await_progress()
+        self.queues.await_progress()
+        self.await_uploads()
+
+    def await_uploads(self) -> None:
+        uploaded = lambda: sum(self.fleet.metric(n, "bucket_uploaded_bytes_total") for n in self.fleet.nodes)
+        before = uploaded()
+        self.fleet.until("an upload to the bucket", lambda: uploaded() > before)
 
     def await_whole(self):
         self.fleet.settle()
@@ -111,17 +155,22 @@ class Mayhem:
 
     def inflict(self, seconds, names, left_out):
         """Draws the kinds without putting them back, so that a run of some minutes has all of them."""
-        kinds, end = self.faults.kinds(), time.monotonic() + seconds
+        kinds, end = self.kinds(), time.monotonic() + seconds
         assert {*names, *left_out} <= set(kinds), f"the kinds of faults are {', '.join(kinds)}"
         names = [name for name in names or kinds if name not in left_out]
         while True:
             for name in self.random.sample(names, len(names)):
                 n = self.random.choice(list(self.fleet.nodes))
                 tell(f"{name}, node {n}")
+                if self.random.random() < 0.3:
+                    self.fleet.run("service", "snapshot", "ledger", "--timeout", 1)
                 kinds[name](n)
+                if name == "replaced_disk":
+                    self.faults.has_copy.discard(n)
                 self.faults.counts[name] += 1
                 self.await_whole()
                 self.await_progress()
+                self.queues.note_leaders(() if "worker" in name else self.fleet.nodes)
                 # Otherwise the replicas that were hurt would seldom lead under load.
                 if mine := [name for name, each in self.faults.some_partitions(8).items() if n in each["replicas"]]:
                     self.fleet.lead(n, *mine)
@@ -168,6 +217,10 @@ class Mayhem:
     def check(self):
         tell("the load ends")
         groups = self.drain()
+        tell(self.service.check())
+        tell(self.queues.check())
+        self.queues.close()
+        self.fleet.until("all records to be uploaded", lambda: not any(self.fleet.metric(n, "bucket_backlog_bytes") for n in self.fleet.nodes))
         self.await_whole()
         partitions = self.fleet.partitions()
         for n in self.fleet.nodes:
@@ -177,6 +230,13 @@ class Mayhem:
                 tell(f"node {n} leads and is read")
                 self.fleet.as_leader(n, list(mine), lambda n=n, places=places: self.check_node(n, places, groups))
         self.fleet.verify()
+        self.fleet.command("bucket", "verify")
+        assert any(self.fleet.metric(n, "bucket_downloaded_bytes_total") for n in self.fleet.nodes), "nothing was read from the bucket"
+
+    def close(self) -> None:
+        self.queues.close()
+        self.service.close()
+        self.fleet.close()
 
     def figures(self):
         counts = sum((client.counts for client in self.clients), collections.Counter()) + self.faults.counts
@@ -188,8 +248,8 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("--seconds", type=float, default=20, help="how long new faults begin")
-    parser.add_argument("--commit", choices=("isr", "quorum"), help="the commit rule of all topics; by default the cluster's")
-    parser.add_argument("--io", type=lambda names: names.split(","), default=[], help="back ends that the nodes take in turn")
+    parser.add_argument("--commit", choices=RULES, help="the commit rule of all topics; by default both")
+    parser.add_argument("--io", type=lambda names: names.split(","), default=["auto", "epoll"], help="back ends that the nodes take in turn")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--faults", type=lambda names: names.split(","), default=[], help="only these kinds")
     parser.add_argument("--without", type=lambda names: names.split(","), default=[], help="all kinds but these")
@@ -207,8 +267,8 @@ def main():
     # Beside the binary: a temporary folder in memory may not take direct I/O.
     home = pathlib.Path(tempfile.mkdtemp(prefix="mayhem-", dir=options.folder or os.path.dirname(options.binary)))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    fleet, status = Fleet(options.binary, home / "cluster", 4, SETTINGS, network), 0
-    mayhem = Mayhem(fleet, options.seed, options.commit)
+    fleet, status = found(options.binary, home, 4, network), 0
+    mayhem = Mayhem(fleet, options.seed, [options.commit] if options.commit else RULES)
     try:
         mayhem.begin()
         mayhem.inflict(options.seconds, options.faults, options.without)
@@ -222,7 +282,7 @@ def main():
             print((fleet.home / "clients.txt").read_text(), file=sys.stderr)
         traceback.print_exc()
         print(f"FAILED  mayhem, seed {options.seed}: {why}{f' (kept {fleet.home})' * options.keep}\n        after {mayhem.figures()}")
-    fleet.close()
+    mayhem.close()
     if network:
         network.close()
     if not (status and options.keep):

@@ -8,6 +8,7 @@ import contextlib
 import itertools
 import logging
 import random
+import sys
 import threading
 import time
 
@@ -18,13 +19,16 @@ RETENTION_S = 3
 PLAIN = {"segment.bytes": 150_000}
 TABLE = COMPACTED | {"segment.ms": 1000, "delete.retention.ms": RETENTION_S * 1000}
 BRIEF = {"segment.ms": 1000, "retention.ms": RETENTION_S * 1000}
-# Idempotent producers write the first five. Transactions copy each partition of `plain` to that of the other three.
+TIERED = {"remote.storage.enable": "true", "retention.ms": -1, "segment.ms": 1000, "local.retention.ms": RETENTION_S * 1000}
+# Idempotent producers write the first six. Transactions copy each partition of `plain` to that of the others.
 TOPICS = {
     "plain": PLAIN,
     "table": TABLE,
     "brief": BRIEF,
     "seldom": BRIEF,
     "bulk": {"segment.bytes": 4 << 20, "retention.bytes": 4 << 20},
+    "tiered": TIERED,
+    "tiered-copy": TIERED,
     "plain-copy": PLAIN,
     "table-copy": TABLE,
     "brief-copy": BRIEF,
@@ -32,6 +36,11 @@ TOPICS = {
 COPIES = [topic for topic in TOPICS if topic.endswith("-copy")]
 INTERNAL = ("__consumer_offsets", "__transaction_state")
 PROCESSORS = "processors"
+KEYS = 23
+
+
+def tell(what):
+    print(time.strftime("%T", time.gmtime()), what, file=sys.stderr, flush=True)
 
 
 def partitions_of(topic):
@@ -43,7 +52,7 @@ def entry(topic, number):
     some seconds after they were written."""
     value = f"{topic} {number} ".encode().ljust(30_000 if topic == "bulk" else 200, b".")
     if TOPICS[topic] is not TABLE:
-        return None, value
+        return b"%d" % (number % KEYS), value
     if number % 3 == 0:
         return b"once-%d" % number, value
     deleted = number - 62
@@ -90,8 +99,6 @@ class Writer(Client):
     """The only producer of its topic, so a record's offset must be its number. It sends `burst` records to each
     partition, and rests."""
 
-    entry = staticmethod(entry)
-
     def __init__(self, fleet, topic, burst, rest_s):
         super().__init__(fleet, f"writer-{topic}")
         self.topic, self.burst, self.rest_s, self.sent, self.errors = topic, burst, rest_s, 0, []
@@ -119,7 +126,7 @@ class Writer(Client):
     def step(self):
         if self.sent - self.progress < max(self.burst, 100):
             for number, partition in itertools.product(range(self.sent, self.sent + self.burst), self.acknowledged):
-                key, value = self.entry(self.topic, number)
+                key, value = entry(self.topic, number)
                 told = lambda error, message, number=number: self.on_delivery(number, error, message)
                 self.producer.produce(self.topic, value, key, partition, on_delivery=told, headers={"n": str(number)})
             self.sent += self.burst

@@ -21,12 +21,11 @@ import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from pathlib import Path
 
 from fleet import Fleet, Unready
-from mayhem import tell
-from mayhem_clients import BRIEF, PLAIN, TABLE, Writer, entry, partitions_of
+from mayhem_clients import BRIEF, KEYS, PLAIN, TABLE, Writer, entry, partitions_of, tell
 from mayhem_faults import Faults, hand_off, is_moving
 from queues_checks import (
     DELIVERIES_MAX,
@@ -43,7 +42,6 @@ from share_checks import configure
 TOPICS = {"plain": PLAIN, "table": TABLE, "brief": BRIEF}
 GROUPS = {"unordered": list(TOPICS), "ordered": ["plain"]}
 WORKERS = ["unordered"] * 3 + ["ordered"] * 2
-KEYS = 23
 DEAD = "dlq.jobs"
 LEDGERS = "__highwater_queues_"
 SETTINGS = {
@@ -56,18 +54,11 @@ SETTINGS = {
 }
 
 
-class KeyedWriter(Writer):
-    @staticmethod
-    def entry(topic: str, number: int) -> tuple[bytes, bytes | None]:
-        key, value = entry(topic, number)
-        return key or b"%d" % (number % KEYS), value
-
-
 class Torture:
-    def __init__(self, fleet: Fleet, seed: int) -> None:
+    def __init__(self, fleet: Fleet, seed: int, writers: dict[str, Writer]) -> None:
         self.fleet, self.random = fleet, random.Random(seed)
         self.faults = Faults(fleet, self.random)
-        self.writers = {topic: KeyedWriter(fleet, topic, 8, 0.25) for topic in TOPICS}
+        self.writers = writers
         self.workers: dict[int, tuple[subprocess.Popen[bytes], Notes]] = {}
         self.notes: list[Notes] = []
         self.history: History = {}
@@ -78,15 +69,21 @@ class Torture:
 
     def begin(self) -> None:
         self.fleet.settle()
-        for topic, config in (TOPICS | {DEAD: {"errors.deadletterqueue.group.enable": "true"}}).items():
+        for topic, config in TOPICS.items():
             self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config)
+        for writer in self.writers.values():
+            writer.thread.start()
+        self.start()
+
+    def start(self) -> None:
+        """Starts the workers, once the writers run."""
+        replicas = [self.random.sample([1, 2, 3], 3) for _ in partitions_of(DEAD)]
+        self.fleet.create(DEAD, replicas, {"errors.deadletterqueue.group.enable": "true"})
         for group in GROUPS:
             settings = SETTINGS | ({"highwater.share.order": "key"} if group == "ordered" else {})
             self.fleet.until("the settings", lambda group=group, settings=settings: configure(self.fleet.admin, group, settings))
         for slot in range(len(WORKERS)):
             self.start_worker(slot)
-        for writer in self.writers.values():
-            writer.thread.start()
         self.await_progress()
         self.note_leaders()
 
@@ -102,6 +99,10 @@ class Torture:
         process.kill()
         process.wait()
         notes.read_into(self.history)
+
+    def close(self) -> None:
+        for process, _ in self.workers.values():
+            process.kill()
 
     def look(self) -> None:
         """Reads what the workers have noted, and fails if a client has."""
@@ -123,7 +124,7 @@ class Torture:
 
         self.fleet.until("all workers to get on", has_progress)
 
-    def note_leaders(self, hurt: int | None = None) -> None:
+    def note_leaders(self, hurt: Container[int] = ()) -> None:
         """A leader that was paused or restarted may forget its locks without an election."""
 
         def ask() -> dict[tuple[str, int], tuple[int, int]]:
@@ -133,7 +134,7 @@ class Torture:
 
         began, leaders = time.monotonic(), self.fleet.until("the leaders", ask)
         for (name, partition), leader in leaders.items():
-            if leader != self.leaders.get((name, partition)) or leader[0] == hurt:
+            if leader != self.leaders.get((name, partition)) or leader[0] in hurt:
                 for topic in TOPICS if name.startswith(LEDGERS) else [name]:
                     self.changes[topic, partition].append((self.seen, time.monotonic()))
         self.leaders, self.seen = leaders, began
@@ -178,7 +179,7 @@ class Torture:
                 self.faults.counts[kind.__name__] += 1
                 self.fleet.settle()
                 self.await_progress()
-                self.note_leaders(n if kind in of_nodes else None)
+                self.note_leaders([n] if kind in of_nodes else [])
                 if time.monotonic() > end and len(self.faults.counts) == len(kinds):
                     return
 
@@ -188,12 +189,11 @@ class Torture:
                 group, topic, *place = (letter.headers[f"__dlq.errors.{name}"].decode() for name in Job._fields)
                 job = Job(group, topic, *map(int, place))
                 # Compaction or retention may have removed the record before it could be copied.
-                is_copy = (letter.key, letter.value) == KeyedWriter.entry(topic, job.offset)
+                is_copy = (letter.key, letter.value) == entry(topic, job.offset)
                 assert is_copy or (topic != "plain" and letter.value is None), f"the dead letter of {job} is {letter}"
                 yield job
 
     def drain(self) -> None:
-        tell("the load ends")
         for writer in self.writers.values():
             writer.over.set()
         self.fleet.until("the writers to end", lambda: not any(writer.thread.is_alive() for writer in self.writers.values()))
@@ -234,8 +234,7 @@ class Torture:
             assert offsets == list(range(self.writers["plain"].sent)), f"plain:{partition} lacks records"
             for key in range(KEYS):
                 check_order([Job("ordered", "plain", partition, offset) for offset in offsets[key::KEYS]], self.history, letters)
-        faults = ", ".join(f"{count} {kind}" for kind, count in self.faults.counts.items())
-        return f"{sum(map(len, self.history.values()))} deliveries of {len(self.history)} records, {len(letters)} dead letters; {faults}"
+        return f"{sum(map(len, self.history.values()))} deliveries of {len(self.history)} records, {len(letters)} dead letters"
 
 
 def main() -> None:
@@ -251,19 +250,18 @@ def main() -> None:
     home = Path(tempfile.mkdtemp(prefix="queues-", dir=os.path.dirname(options.binary)))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     fleet, status = Fleet(options.binary, home / "cluster"), 0
-    torture = Torture(fleet, options.seed)
+    torture = Torture(fleet, options.seed, {topic: Writer(fleet, topic, 8, 0.25) for topic in TOPICS})
     try:
         torture.begin()
         torture.inflict(options.seconds)
-        print(f"ok      queues, seed {options.seed}: {torture.check()}")
+        print(f"ok      queues, seed {options.seed}: {torture.check()}; {dict(torture.faults.counts)}")
     except (Exception, KeyboardInterrupt) as why:  # noqa: BLE001 - the nodes must end in any case
         status = 1
         for log in sorted(fleet.home.glob("*.log")):
             print(log.name, *log.read_text(errors="replace").splitlines()[-15:], sep="\n  ", file=sys.stderr)
         traceback.print_exc()
         print(f"FAILED  queues, seed {options.seed}: {why}{f' (kept {fleet.home})' * options.keep}")
-    for process, _ in torture.workers.values():
-        process.kill()
+    torture.close()
     fleet.close()
     if not (status and options.keep):
         shutil.rmtree(home)

@@ -7,10 +7,12 @@ and emitted record had one effect, and that no money was lost. Each kind of faul
 
 import argparse
 import collections
+import contextlib
 import itertools
 import os
 import pathlib
 import random
+import select
 import shutil
 import subprocess
 import sys
@@ -25,11 +27,19 @@ from network import Network
 
 class ServiceFaults(Faults):
     def kinds(self):
-        kinds = [self.kill, self.kill_all, self.stop, self.pause, self.handoffs, self.replaced_disk]
+        kinds = [self.kill, self.kill_all, self.stop, self.pause, self.handoffs, self.replaced_disk, self.stray_transaction]
         return kinds + ([self.cut_off, self.cut_link] if self.fleet.network else [])
 
     def take_copy(self, n):
         """No disk is damaged here."""
+
+    def stray_transaction(self, _: int) -> None:
+        """The service refuses the record, but the abort leaves a marker in its log."""
+        producer = self.fleet.transactional("stray")
+        producer.begin_transaction()
+        producer.produce("ledger", b"no command", partition=0)
+        self.fleet.until("the refusal", lambda: producer.flush(1) == 0)
+        self.fleet.retried(producer.abort_transaction)
 
     def replaced_disk(self, n):
         """The logs are trimmed first, so that the node needs snapshots."""
@@ -41,19 +51,47 @@ class ServiceFaults(Faults):
         self.fleet.start(n)
 
 
+class LedgerClients:
+    """The process that calls the service. The fleet's nodes must run `ledger`."""
+
+    def __init__(self, fleet: Fleet, ledger: str) -> None:
+        self.fleet, self.ledger = fleet, ledger
+        self.process: subprocess.Popen[str] | None = None
+
+    def start(self) -> None:
+        self.fleet.command("topic", "create", "journal", "--partitions", 3, "-r", 3)
+        self.fleet.command("service", "describe", "ledger")
+        command = [self.ledger, "torture", self.fleet.servers]
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+    def await_progress(self) -> None:
+        print(file=self.process.stdin, flush=True)
+        self.fleet.until("the service's clients to get on", lambda: select.select([self.process.stdout], [], [], 1)[0])
+        assert self.process.stdout.readline() == "answered\n", "a client of the service has failed"
+        # This fails while a replica is stopped, or has found that it differs from the others.
+        self.fleet.command("service", "list")
+
+    def check(self) -> str:
+        verdict, _ = self.process.communicate()
+        assert self.process.returncode == 0, "the checks of the service's clients have failed"
+        for n in self.fleet.nodes:
+            log = "\n".join(self.fleet.last_lines(n, 1 << 30))
+            assert "not deterministic" not in log and "has stopped at" not in log, f"node {n} has reported the service"
+        return verdict.strip()
+
+    def close(self) -> None:
+        if self.process:
+            self.process.kill()
+
+
 def run(fleet, ledger, chance, seconds):
     fleet.settle()
-    fleet.command("topic", "create", "journal", "--partitions", 3, "-r", 3)
-    fleet.command("service", "describe", "ledger")
-    clients = subprocess.Popen([ledger, "torture", fleet.servers], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     faults, counts, end = ServiceFaults(fleet, chance), collections.Counter(), time.monotonic() + seconds
     kinds = faults.kinds()
-    try:
+    with contextlib.closing(LedgerClients(fleet, ledger)) as clients:
+        clients.start()
         for number in itertools.count():
-            print(file=clients.stdin, flush=True)
-            assert clients.stdout.readline() == "answered\n", "a client has failed"
-            # This fails while a replica is stopped, or has found that it differs from the others.
-            fleet.command("service", "list")
+            clients.await_progress()
             if number >= len(kinds) and time.monotonic() > end:
                 break
             fault = kinds[number] if number < len(kinds) else chance.choice(kinds)
@@ -62,14 +100,7 @@ def run(fleet, ledger, chance, seconds):
             fault(chance.choice(sorted(fleet.nodes)))
             counts[fault.__name__] += 1
             fleet.settle()
-        verdict, _ = clients.communicate()
-        assert clients.returncode == 0, "the clients' checks have failed"
-    finally:
-        clients.kill()
-    for n in fleet.nodes:
-        log = "\n".join(fleet.last_lines(n, 1 << 30))
-        assert "not deterministic" not in log and "has stopped at" not in log, f"node {n} has reported the service"
-    return f"{verdict.strip()}; {dict(counts)}"
+        return f"{clients.check()}; {dict(counts)}"
 
 
 def main():
