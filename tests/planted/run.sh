@@ -21,10 +21,28 @@
 # precede it in the alphabet.
 #
 # Usage: tests/planted/run.sh [--world WORLD | NAME...]   (names of patches without .patch; default: all)
+#        tests/planted/run.sh --apply                     only checks that all patches apply to the last commit
 set -eu
 unset PLANTED
 
 root=$(git -C "$(dirname "$0")" rev-parse --show-toplevel)
+if [ "${1:-}" = --apply ]; then
+    indexes=$(mktemp -d)
+    trap 'rm -rf "$indexes"' EXIT
+    export LC_ALL=C
+    failed=0
+    GIT_INDEX_FILE=$indexes/alone git -C "$root" read-tree HEAD
+    cp "$indexes/alone" "$indexes/all"
+    for patch in "$root"/tests/planted/*.patch; do
+        if ! GIT_INDEX_FILE=$indexes/alone git -C "$root" apply --cached -C1 --recount --quiet --check "$patch" ||
+            ! GIT_INDEX_FILE=$indexes/all git -C "$root" apply --cached -C1 --recount --quiet "$patch"; then
+            echo "STALE  $(basename "$patch" .patch): it does not apply any more"
+            failed=1
+        fi
+    done
+    exit $failed
+fi
+
 built="${PLANTED_TARGET_DIR:-$root/target/planted}"
 source="$built/source"
 forget() {
