@@ -15,7 +15,7 @@
 # gets 2,000. `survivors` is `aimed` with --allow-loss.
 #
 # The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them.
-# The worlds `services`, `queues` and `tier` are the simulations of those crates.
+# The worlds `services`, `queues` and `bucket` are those seeds of a cluster that have drawn this feature.
 #
 # A patch that no longer applies or builds is a failure, too. Each patch must apply alone, and also after the patches that
 # precede it in the alphabet.
@@ -62,11 +62,7 @@ simulate() {
         said=$(cd "$source" && env ${2:+"PLANTED=$2"} cargo test --quiet -p highwater-shards --lib shard::tests:: 2>&1)
         return
     fi
-    if [ "$1" = services ] || [ "$1" = queues ] || [ "$1" = tier ]; then
-        said=$(cd "$source" && env ${2:+"PLANTED=$2"} cargo test --quiet -p "highwater-$1" --lib 2>&1)
-        return
-    fi
-    node=$1 first=0 count=2000 loss=
+    node=$1 first=0 count=2000 loss='' with=''
     case $1 in
         log | raft) count=1000 ;;
         groups) node=cluster first=4294967296 ;;
@@ -76,9 +72,11 @@ simulate() {
         quorum) node=cluster first=68719476736 ;;
         aimed) node=cluster first=274877906944 count=1000 ;;
         survivors) node=cluster first=274877906944 count=1000 loss=--allow-loss ;;
+        services | queues | bucket) node=cluster first=549755813888 with=$1 ;;
     esac
     [ $# -gt 1 ] || count=100
-    said=$(env ${2:+"PLANTED=$2"} "$built/release/highwater-sim" --node "$node" ${loss:+"$loss"} --seeds "$first..$((first + count))" 2>&1)
+    said=$(env ${2:+"PLANTED=$2"} "$built/release/highwater-sim" --node "$node" ${loss:+"$loss"} ${with:+--with "$with"} \
+        --seeds "$first..$((first + count))" 2>&1)
 }
 
 # Prints the simulator's judgement in `$said`, if there is one. A line that names the seed is preferred.

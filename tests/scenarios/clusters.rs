@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use highwater_shards::mail::Durability;
 use highwater_sim::cluster::config::{
-    self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, QUORUM_FROM, TRANSACTIONS_FROM,
+    self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, QUORUM_FROM, SWARM_FROM, TRANSACTIONS_FROM,
 };
 use highwater_sim::cluster::{self, ClusterBuilder};
 use highwater_sim::config::{Config, Features, Topic};
@@ -15,7 +15,7 @@ use crate::{check_paths, share_of};
 
 #[test]
 fn a_seed_of_a_cluster_is_one_run() {
-    for seed in 0..6 {
+    for seed in (0..3).chain(SWARM_FROM..SWARM_FROM + 3) {
         let (first, second) = (cluster::run(seed, false), cluster::run(seed, false));
         assert_eq!((first.hash, first.counts), (second.hash, second.counts), "seed {seed}");
         assert_ne!(first.hash, cluster::run(seed + 6, false).hash);
@@ -149,6 +149,7 @@ fn the_seeds_that_found_bugs_in_repairs_pass() {
         (AIMED_FROM + 530_000_187, "a disk read that a deletion overtook skipped the deleted records"),
         (FORGETTING_FROM + 16, "a follower entered the ISR with deleted records"),
         (FORGETTING_FROM + 24, "a log without records lost its start in a crash"),
+        (SWARM_FROM + 20, "a leader set a batch aside for ever if the bucket's history ended within it"),
         (FORGETTING_FROM + 540_000_008, "a stale leader's uncommitted hole kept all out of the ISR"),
         (FORGETTING_FROM + 540_000_012, "a new leader with a full disk committed a part of a batch"),
         (FORGETTING_FROM + 540_000_087, "a repair kept an aborted batch of an earlier file"),
@@ -168,8 +169,9 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
     let with_deletions = FORGETTING_FROM..FORGETTING_FROM + share_of(6);
     let by_quorum = QUORUM_FROM..QUORUM_FROM + share_of(40);
     let aimed = AIMED_FROM..AIMED_FROM + share_of(12);
+    let swarm = SWARM_FROM..SWARM_FROM + share_of(30);
     for seed in
-        [without_groups, with_groups, with_transactions, with_damage, with_deletions, by_quorum, aimed]
+        [without_groups, with_groups, with_transactions, with_damage, with_deletions, by_quorum, aimed, swarm]
             .into_iter()
             .flatten()
     {

@@ -24,8 +24,6 @@ pub struct Driver {
     pub sim: Rc<Sim>,
     pub tiers: BTreeMap<NodeId, Rc<Tier<Outside>>>,
     pub settings: Settings,
-    /// Whether nodes die and are cut off, the bucket goes away, and clients delete records.
-    pub has_accidents: bool,
     pub answers: Rc<Cell<u64>>,
 }
 
@@ -50,13 +48,8 @@ impl Driver {
             cache_bytes: 256 << 10,
             defaults,
         };
-        let mut driver = Self {
-            sim: Sim::new(seed),
-            tiers: BTreeMap::new(),
-            settings,
-            has_accidents: false,
-            answers: Rc::default(),
-        };
+        let mut driver =
+            Self { sim: Sim::new(seed), tiers: BTreeMap::new(), settings, answers: Rc::default() };
         driver.found("first");
         driver
     }
@@ -111,9 +104,6 @@ impl Driver {
     /// Lets time pass while each partition gets records in so many percent of the ticks.
     pub fn run(&mut self, time: Duration, load: u64) {
         for _ in 0..time.as_millis() / TICK.as_millis() {
-            if self.has_accidents {
-                self.have_accident();
-            }
             let mut cluster = self.sim.cluster();
             if !cluster.goes_wrong(50) {
                 cluster.govern();
@@ -144,20 +134,6 @@ impl Driver {
         }
     }
 
-    fn have_accident(&mut self) {
-        let (kind, node) = (self.below(150), NODES[self.below(3) as usize]);
-        let is_down = self.sim.cluster().nodes[&node].is_down;
-        match kind {
-            0..3 => self.kill(node),
-            3..25 if is_down => self.start(node),
-            25..28 => self.cut_off(node, true),
-            28..45 => self.cut_off(node, false),
-            45 => self.sim.cluster().is_bucket_away = true,
-            46..60 => self.sim.cluster().is_bucket_away = false,
-            _ => {}
-        }
-    }
-
     fn below(&self, bound: u64) -> u64 {
         self.sim.cluster().below(bound)
     }
@@ -171,16 +147,6 @@ impl Driver {
         };
         let at = tiered.start.plus(self.below(tiered.end.0 - tiered.start.0));
         let job = match self.below(100) {
-            0 if self.has_accidents && partition.index.0 == 1 => {
-                let committed = self.sim.cluster().nodes[&node].logs[&partition].committed;
-                Job::Delete {
-                    before: if self.below(2) == 0 && self.sim.cluster().has_transactions {
-                        committed
-                    } else {
-                        at
-                    },
-                }
-            }
             0..20 => Job::Search {
                 at_ms: self.sim.wall_ms() - self.below(60_000) as i64,
                 below: tiered.end,
@@ -212,7 +178,6 @@ impl Driver {
     }
 
     pub fn heal(&mut self) {
-        self.has_accidents = false;
         let mut cluster = self.sim.cluster();
         (cluster.has_faults, cluster.is_bucket_away, cluster.refuses) = (false, false, None);
         let down = Vec::from_iter(NODES.into_iter().filter(|node| cluster.nodes[node].is_down));

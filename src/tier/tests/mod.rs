@@ -1,6 +1,4 @@
-//! A simulation of three nodes and a bucket, and the known traps of tiered storage as scenarios in it.
-//!
-//! `SEEDS=FIRST..END cargo test -p highwater-tier` runs other seeds.
+//! The known traps of tiered storage, each set up by hand on three modelled nodes. Random runs are in `highwater-sim`.
 
 mod bucket;
 mod checker;
@@ -48,35 +46,6 @@ fn loaded(settings: &[(&str, &str)], seconds: u32) -> (Driver, PartitionId) {
     (driver, partition)
 }
 
-#[test]
-fn the_rules_hold_under_faults() {
-    let seeds = std::env::var("SEEDS").unwrap_or("0..24".into());
-    let (first, end) = seeds.split_once("..").unwrap();
-    for seed in first.parse().unwrap()..end.parse::<u64>().unwrap() {
-        println!("seed {seed}");
-        let (mut driver, is_unclean) = (Driver::new(seed), seed % 3 == 2);
-        let unclean = ("unclean.leader.election.enable", if is_unclean { "true" } else { "false" });
-        driver.create("all", 3, &[unclean]);
-        driver.create("sized", 2, &[BYTES, unclean]);
-        driver.create("aged", 2, &[("retention.ms", "45000"), unclean]);
-        let doomed = driver.create("doomed", 2, &[unclean]).topic;
-        driver.sim.cluster().has_transactions = !is_unclean;
-        for round in 0..3 {
-            driver.run(2 * SECOND, 50);
-            (driver.has_accidents, driver.sim.cluster().has_faults) = (true, true);
-            driver.run(50 * SECOND, 50);
-            match (round, seed % 3) {
-                (0, 1) => drop(driver.restore()),
-                (1, _) => drop(driver.sim.cluster().apply(Command::DeleteTopics(vec![doomed]))),
-                _ => {}
-            }
-            // The producer of a transaction that the restore has cut does not come back.
-            driver.sim.cluster().has_transactions &= seed % 3 == 0;
-        }
-        assert!(driver.answers.get() > 50, "too little was read");
-        driver.finish();
-    }
-}
 
 #[test]
 fn uploads_that_fail_count_for_no_retention_and_say_when_the_disk_is_full() {

@@ -73,7 +73,7 @@ async fn use_scratch(env: &Rc<Env>, writer: &mut Writer) {
 }
 
 /// Gives the lead to another replica than that on `node`, if the one that is drawn is in sync.
-async fn elect_other_than(env: &Env, partition: PartitionId, node: usize) {
+pub async fn elect_other_than(env: &Env, partition: PartitionId, node: usize) {
     let Some(state) = env.image().partition(partition).filter(|state| !state.is_reassigned()).cloned() else {
         return;
     };
@@ -91,16 +91,16 @@ pub async fn depose(env: &Rc<Env>, topics: &[&str]) {
         }
         let partition = env.pick(&all);
         let Some(leader) = env.leader(partition) else { continue };
-        // A deposed leader can write to a ledger that another node leads.
-        if let Some(ledger) = env.image().ledger_of(partition.topic) {
-            elect_other_than(env, ledger.partition_id(partition.index), leader).await;
-            env.rest(50..300).await;
-        }
-        let (controller, lasts) = (env.net.borrow().controller(), MS * env.below(1500) as u32);
-        env.intervene(Intervention::Fault(Fault::Cut(controller, leader), lasts));
-        elect_other_than(env, partition, leader).await;
-        env.sleep(lasts).await;
+        depose_one(env, partition, leader).await;
+        env.sleep(env.config.session).await;
     }
+}
+
+pub async fn depose_one(env: &Env, partition: PartitionId, leader: usize) {
+    let (controller, lasts) =
+        (env.net.borrow().controller(), env.config.session + MS * env.below(500) as u32);
+    env.intervene(Intervention::Fault(Fault::Cut(controller, leader), lasts));
+    elect_other_than(env, partition, leader).await;
 }
 
 /// Replaces the disk of the node that may lose it, or else removes a node and lets it join again as a new one.

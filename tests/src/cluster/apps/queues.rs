@@ -1,12 +1,13 @@
 //! The producers and workers of a share group, whose settings the seed draws. [`crate::checkers::queues`] has the rules.
 
-use std::cell::{RefCell, RefMut};
+use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{join_all, select};
+use futures_util::future::{join, join_all, select};
 use highwater::metadata::command::{Command, Edit, QueueChange};
 use highwater::metadata::group_config::{DEAD_LETTERS, DELIVER_AT_HEADER, ShareSettings};
 use highwater::metadata::image::Image;
@@ -19,12 +20,14 @@ use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::Instant;
 
-use super::env::Env;
+use super::env::{Env, MS};
+use super::operator::{depose_one, elect_other_than};
 use super::topics::{Writer, delete_before};
 use crate::checkers::batches::{number, offsets, records, split};
 use crate::checkers::queues::{Delivery, Job, NAME, QueueChecker, Tenure};
 use crate::cluster::controls::set;
 use crate::net::node_id;
+use crate::world::{Fault, Intervention};
 
 pub const JOBS: &str = "jobs";
 pub const GROUP: &str = "workers";
@@ -38,6 +41,8 @@ pub struct QueueLoad {
     /// The budget of each shard's host.
     pub bytes_max: usize,
     is_compacted: bool,
+    /// Whether the usual workers rest.
+    is_paused: Cell<bool>,
     jobs: RefCell<Vec<Job>>,
     checkers: RefCell<BTreeMap<PartitionId, QueueChecker>>,
     /// How many claims to ledgers each node has sent.
@@ -79,8 +84,17 @@ impl QueueLoad {
         ]);
         // An absence leaves a compacted partition with a single replica.
         let is_compacted = !env.config.absences && env.chance(150);
-        let (claims, (jobs, checkers)) = (vec![0; env.config.nodes].into(), Default::default());
-        Rc::new(Self { env: Rc::clone(env), limits, bytes_max, is_compacted, jobs, checkers, claims })
+        let (claims, (is_paused, jobs, checkers)) = (vec![0; env.config.nodes].into(), Default::default());
+        Rc::new(Self {
+            env: Rc::clone(env),
+            limits,
+            bytes_max,
+            is_compacted,
+            is_paused,
+            jobs,
+            checkers,
+            claims,
+        })
     }
 
     pub async fn create(&self) {
@@ -134,11 +148,15 @@ impl QueueLoad {
 
     /// Sees each operation of a host.
     pub fn on_op(&self, topic: &str, node: usize, op: &Op) {
-        if let Op::Append { records: batch, .. } = op
-            && is_ledger(topic)
-            && records(batch).any(|record| record.value == Some(&[0]))
-        {
+        let (env, Op::Append { records: batch, .. }, true) = (&self.env, op, is_ledger(topic)) else {
+            return;
+        };
+        if records(batch).any(|record| record.value == Some(&[0])) {
             self.claims.borrow_mut()[node] += 1;
+        } else if env.config.apps.deposals && self.settings().is_ordered && env.strikes(25) {
+            // This write is lost, and the leader serves its workers for a while yet.
+            let fault = Fault::Isolate { node, unheard: true, deaf: true };
+            env.intervene(Intervention::Fault(fault, 2 * env.config.session));
         }
     }
 
@@ -163,7 +181,7 @@ impl QueueLoad {
     pub async fn run(self: &Rc<Self>) {
         let env = &self.env;
         let work = async {
-            join_all((0..2).map(|_| self.produce())).await;
+            join(join_all((0..2).map(|_| self.produce())), self.straddle()).await;
             for partition in env.partitions(JOBS) {
                 env.eventually(async || self.audit(partition).await).await;
             }
@@ -250,6 +268,10 @@ impl QueueLoad {
     /// Runs one worker after the other. Each stays with its node for as long as that serves it.
     async fn work(self: &Rc<Self>, lane: usize) {
         let env = &self.env;
+        if self.bytes_max < READ_COST_BYTES && env.has_faults.get() {
+            // Only a backlog puts the budget to the test.
+            env.sleep(env.config.duration / 2).await;
+        }
         loop {
             let partitions = env.partitions(JOBS);
             let partition = partitions[lane % partitions.len()];
@@ -257,8 +279,37 @@ impl QueueLoad {
             let node =
                 view.partition(partition).and_then(|state| state.leader).map_or(0, crate::net::index_of);
             let session = Session { worker: env.executor.number(), node, partition };
-            while self.take_and_settle(session).await && !env.chance(100) {}
+            while !self.is_paused.get() && self.take_and_settle(session).await && !env.chance(100) {}
             env.rest(5..60).await;
+        }
+    }
+
+    /// Deposes leaders that have jobs in stock and a fresh lease, and comes back to them after work at their successors.
+    async fn straddle(self: &Rc<Self>) {
+        let env = &self.env;
+        while env.config.apps.deposals && env.has_faults.get() {
+            env.sleep(env.pace(6)).await;
+            let partition = env.pick(&env.partitions(JOBS));
+            let ledger =
+                env.image().ledger_of(partition.topic).map(|ledger| ledger.partition_id(partition.index));
+            let Some((old, ledger)) = env.leader(partition).zip(ledger) else { continue };
+            let work_at = async |node: usize, time: Duration| {
+                let (session, until) =
+                    (Session { worker: env.executor.number(), node, partition }, env.now() + time);
+                while env.now() < until {
+                    self.take_and_settle(session).await;
+                    env.rest(5..15).await;
+                }
+            };
+            self.is_paused.set(true);
+            // A deposed leader can write to a ledger that another node leads.
+            elect_other_than(env, ledger, old).await;
+            env.rest(300..600).await;
+            work_at(old, MS).await;
+            depose_one(env, partition, old).await;
+            work_at(env.leader(partition).unwrap_or(old), MS * env.pick(&[80_u32, 450])).await;
+            work_at(old, 500 * MS).await;
+            self.is_paused.set(false);
         }
     }
 

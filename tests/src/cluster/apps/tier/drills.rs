@@ -79,7 +79,8 @@ pub async fn restore(original: &Store) {
     if objects.is_empty() {
         return;
     }
-    if env.chance(600) {
+    let is_whole = env.chance(400);
+    if !is_whole {
         let (folder, object) = env.pick(&objects);
         env.tell(|| format!("a restore lacks {}", object_name(folder, object)));
         store.bucket.borrow_mut().objects.remove(&object_name(folder, object));
@@ -95,10 +96,17 @@ pub async fn restore(original: &Store) {
     env.check(!(has_offsets && has_topic && plan.offsets.is_empty()), NAME, || {
         "a restore has lost a group's offsets".into()
     });
+    tier.world.downloads.take();
     for outcome in
         join_all(owed.iter().map(|(name, partition, spans)| replay(&tier, name, *partition, spans))).await
     {
         env.judge(outcome.map_err(|why| broken(NAME, format!("after a restore: {why}"))));
+    }
+    let downloads = tier.world.downloads.take();
+    for span in owed.iter().flat_map(|(.., spans)| spans).filter(|_| is_whole) {
+        let count =
+            downloads.iter().filter(|of| **of == (span.extent.object, span.extent.at - span.bytes)).count();
+        env.check(count <= 1, NAME, || format!("one replay downloads {span:?} {count} times"));
     }
     env.counts().restores += 1;
 }
@@ -142,6 +150,8 @@ async fn replay(tier: &Standby, topic: &str, original: PartitionId, spans: &[Spa
     for span in spans {
         let mut from = span.base;
         while from < span.end {
+            // Reading ahead goes as far as it may meanwhile.
+            tier.world.store.env.rest(1..3).await;
             let records = match Rc::clone(tier).answer(restored, read_one(from)).await {
                 Answer::Read(Ok(out)) if !out.records.is_empty() => out.records,
                 other => return Err(format!("{original} cannot be read at {from}: {other:?}")),

@@ -18,7 +18,7 @@ use highwater_shards::ids::{NodeId, Offset, PartitionId, Revision, ShardId};
 use highwater_shards::mail::tier::{Backlog, Notice, Order};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReadOut};
 use highwater_shards::time::Instant;
-use highwater_tier::format::TOPICS;
+use highwater_tier::format::{TOPICS, parse_name};
 use highwater_tier::{Fault, Listed, Offsets, Safeguards, Settings, Tier, World};
 
 use super::KEPT;
@@ -27,7 +27,7 @@ use crate::cluster::apps::env::{Env, MS};
 use crate::cluster::apps::topics::read;
 use crate::net::{index_of, node_id};
 
-pub const CACHE_BYTES: u64 = 256 << 10;
+pub const CACHE_BYTES: u64 = 200 << 10;
 pub const INTERVAL: Duration = Duration::from_millis(200);
 
 /// What the nodes of one cluster share.
@@ -48,6 +48,8 @@ pub struct TierWorld {
     standby: Option<RefCell<Arc<Image>>>,
     /// What such a cluster has to upload, from the batches that the checker knows.
     pub backlog: Cell<Option<Backlog>>,
+    /// The object and the first byte of each range that it has asked for.
+    pub downloads: RefCell<Vec<(u64, u64)>>,
 }
 
 impl Store {
@@ -82,6 +84,7 @@ impl Store {
                 node,
                 standby: standby.map(RefCell::new),
                 backlog: Cell::new(None),
+                downloads: RefCell::default(),
             },
             settings,
             safeguards,
@@ -108,6 +111,10 @@ impl TierWorld {
     /// Runs `effect` never, once or twice, and perhaps after the answer.
     async fn request<T>(&self, effect: impl Fn(&Env, &mut Bucket) -> T + 'static) -> Result<T, Fault> {
         let (env, store) = (self.env(), Rc::clone(&self.store));
+        if self.standby.is_some() {
+            env.sleep(Duration::from_nanos(1)).await;
+            return Ok(effect(env, &mut store.bucket.borrow_mut()));
+        }
         env.rest(1..if self.strikes(20) { 800 } else { 8 }).await;
         let outcome = (!self.strikes(15)).then(|| effect(env, &mut store.bucket.borrow_mut()));
         if self.strikes(if outcome.is_none() { 500 } else { 20 }) {
@@ -158,6 +165,7 @@ impl World for TierWorld {
             .await?
             .ok_or_else(|| Fault::Missing(name.into()))?;
         let Some(range) = range else { return Ok(whole) };
+        self.downloads.borrow_mut().extend(parse_name(name).map(|(_, object, _)| (object, range.start)));
         let part = whole
             .get(range.start as usize..whole.len().min(range.end as usize))
             .filter(|part| !part.is_empty());
@@ -204,6 +212,15 @@ impl World for TierWorld {
 
     async fn propose(&self, change: Change) -> Result<(), Fault> {
         self.env().tell(|| format!("node {} proposes {change:?}", node_id(self.node)));
+        // The controller may give up an upload at any time, also the first of several in a row.
+        if let Change::Commit(object, _) = change
+            && object % 8 == 0
+            && self.standby.is_none()
+            && self.env().config.apps.deposals
+            && self.env().has_faults.get()
+        {
+            self.env().commit(vec![Command::Tier(Change::Abandon(object))]).await;
+        }
         let outcome = if self.standby.is_some() {
             let Outcome::Stored(outcome) = self.apply(Command::Tier(change)) else {
                 unreachable!("it is of the tier")
