@@ -642,10 +642,10 @@ fn the_scanner_sees_every_form_of_a_forbidden_import() {
     assert!(
         violations(shards, Path::new("reactor/uring.rs"), "use crate::shard::Shard; use std::fs;").is_empty()
     );
-    assert!(violations(&PACKAGES[1], Path::new("kafka/mod.rs"), "use highwater_metadata::Image;").is_empty());
+    assert!(violations(&PACKAGES[1], Path::new("kafka/lib.rs"), "use highwater_metadata::Image;").is_empty());
     assert_eq!(
-        violations(&PACKAGES[1], Path::new("control/mod.rs"), "use highwater_kafka::Session;").len(),
+        violations(&PACKAGES[1], Path::new("control/lib.rs"), "use highwater_kafka::Session;").len(),
         1
     );
-    assert_eq!(violations(&PACKAGES[1], Path::new("groups/mod.rs"), "use highwater_net::BODY_MAX;").len(), 1);
+    assert_eq!(violations(&PACKAGES[1], Path::new("groups/lib.rs"), "use highwater_net::BODY_MAX;").len(), 1);
 }
