@@ -26,14 +26,7 @@ enum Entry<'a> {
     /// The stray marker of a transaction reads as one too, for the writer as for all readers.
     Claim,
     /// A part of a [`Write`], which counts only with all of its parts.
-    Piece {
-        reign: u64,
-        number: u64,
-        node: NodeId,
-        is_first: bool,
-        is_last: bool,
-        bytes: &'a [u8],
-    },
+    Piece { reign: u64, number: u64, node: NodeId, is_first: bool, is_last: bool, bytes: &'a [u8] },
 }
 
 #[derive(Serialize, Deserialize)]

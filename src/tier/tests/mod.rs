@@ -46,7 +46,6 @@ fn loaded(settings: &[(&str, &str)], seconds: u32) -> (Driver, PartitionId) {
     (driver, partition)
 }
 
-
 #[test]
 fn uploads_that_fail_count_for_no_retention_and_say_when_the_disk_is_full() {
     let (mut driver, partition) = loaded(&[BYTES], 20);
