@@ -57,6 +57,7 @@ const PACKAGES: [Package; 2] = [
             ("transaction", Pure(0)),
             ("partition", Pure(1)),
             ("log", Pure(1)),
+            ("host", Pure(1)),
             ("front", Pure(2)),
             ("shard", Pure(2)),
             ("reactor", Driver),
@@ -82,6 +83,7 @@ const PACKAGES: [Package; 2] = [
             ("control", Pure(1)),
             ("kafka", Pure(1)),
             ("services", Pure(1)),
+            ("host", Pure(2)),
             ("allocator", Driver),
             ("pem", Driver),
             ("testing", Driver),
@@ -107,6 +109,7 @@ const PACKAGES: [Package; 2] = [
             ("swim", "highwater_gossip"),
             ("groups", "highwater_groups"),
             ("control", "highwater_control"),
+            ("host", "highwater_host"),
             ("kafka", "highwater_kafka"),
             ("net", "highwater_net"),
             ("queues", "highwater_queues"),
@@ -639,10 +642,10 @@ fn the_scanner_sees_every_form_of_a_forbidden_import() {
     assert!(
         violations(shards, Path::new("reactor/uring.rs"), "use crate::shard::Shard; use std::fs;").is_empty()
     );
-    assert!(violations(&PACKAGES[1], Path::new("kafka/mod.rs"), "use highwater_metadata::Image;").is_empty());
+    assert!(violations(&PACKAGES[1], Path::new("kafka/lib.rs"), "use highwater_metadata::Image;").is_empty());
     assert_eq!(
-        violations(&PACKAGES[1], Path::new("control/mod.rs"), "use highwater_kafka::Session;").len(),
+        violations(&PACKAGES[1], Path::new("control/lib.rs"), "use highwater_kafka::Session;").len(),
         1
     );
-    assert_eq!(violations(&PACKAGES[1], Path::new("groups/mod.rs"), "use highwater_net::BODY_MAX;").len(), 1);
+    assert_eq!(violations(&PACKAGES[1], Path::new("groups/lib.rs"), "use highwater_net::BODY_MAX;").len(), 1);
 }

@@ -15,16 +15,34 @@
 # gets 2,000. `survivors` is `aimed` with --allow-loss.
 #
 # The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them.
-# The worlds `services`, `queues` and `tier` are the simulations of those crates.
+# The worlds `services`, `queues` and `bucket` are those seeds of a cluster that have drawn this feature.
 #
 # A patch that no longer applies or builds is a failure, too. Each patch must apply alone, and also after the patches that
 # precede it in the alphabet.
 #
 # Usage: tests/planted/run.sh [--world WORLD | NAME...]   (names of patches without .patch; default: all)
+#        tests/planted/run.sh --apply                     only checks that all patches apply to the last commit
 set -eu
 unset PLANTED
 
 root=$(git -C "$(dirname "$0")" rev-parse --show-toplevel)
+if [ "${1:-}" = --apply ]; then
+    indexes=$(mktemp -d)
+    trap 'rm -rf "$indexes"' EXIT
+    export LC_ALL=C
+    failed=0
+    GIT_INDEX_FILE=$indexes/alone git -C "$root" read-tree HEAD
+    cp "$indexes/alone" "$indexes/all"
+    for patch in "$root"/tests/planted/*.patch; do
+        if ! GIT_INDEX_FILE=$indexes/alone git -C "$root" apply --cached -C1 --recount --quiet --check "$patch" ||
+            ! GIT_INDEX_FILE=$indexes/all git -C "$root" apply --cached -C1 --recount --quiet "$patch"; then
+            echo "STALE  $(basename "$patch" .patch): it does not apply any more"
+            failed=1
+        fi
+    done
+    exit $failed
+fi
+
 built="${PLANTED_TARGET_DIR:-$root/target/planted}"
 source="$built/source"
 forget() {
@@ -44,11 +62,7 @@ simulate() {
         said=$(cd "$source" && env ${2:+"PLANTED=$2"} cargo test --quiet -p highwater-shards --lib shard::tests:: 2>&1)
         return
     fi
-    if [ "$1" = services ] || [ "$1" = queues ] || [ "$1" = tier ]; then
-        said=$(cd "$source" && env ${2:+"PLANTED=$2"} cargo test --quiet -p "highwater-$1" --lib 2>&1)
-        return
-    fi
-    node=$1 first=0 count=2000 loss=
+    node=$1 first=0 count=2000 loss='' with=''
     case $1 in
         log | raft) count=1000 ;;
         groups) node=cluster first=4294967296 ;;
@@ -58,9 +72,11 @@ simulate() {
         quorum) node=cluster first=68719476736 ;;
         aimed) node=cluster first=274877906944 count=1000 ;;
         survivors) node=cluster first=274877906944 count=1000 loss=--allow-loss ;;
+        services | queues | bucket) node=cluster first=549755813888 with=$1 ;;
     esac
     [ $# -gt 1 ] || count=100
-    said=$(env ${2:+"PLANTED=$2"} "$built/release/highwater-sim" --node "$node" ${loss:+"$loss"} --seeds "$first..$((first + count))" 2>&1)
+    said=$(env ${2:+"PLANTED=$2"} "$built/release/highwater-sim" --node "$node" ${loss:+"$loss"} ${with:+--with "$with"} \
+        --seeds "$first..$((first + count))" 2>&1)
 }
 
 # Prints the simulator's judgement in `$said`, if there is one. A line that names the seed is preferred.
