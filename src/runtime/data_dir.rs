@@ -11,12 +11,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use highwater_shards::ids::ShardId;
+use highwater_shards::log::disk::FolderName;
 use rustix::fs::{FlockOperation, flock};
 
 /// Name of a marker file. If the file exists, the directory's metadata must not be used. The file contains the reason.
 pub const OLDER_COPY: &str = "older-copy";
 /// Name of the file that `highwater restore node` leaves in the directory.
 pub const RESTORED: &str = "restored";
+/// Name of the folder with the partitions' logs. It may be a disk of its own.
+pub const PARTITIONS: &str = "partitions";
 /// Name of the lock file. A process holds the data directory by locking this file.
 pub const LOCK: &str = "LOCK";
 
@@ -175,10 +178,15 @@ impl DataDir {
         Ok(count)
     }
 
-    /// Whether the directory contains partition logs.
+    /// Whether the directory contains partition logs. A disk that is mounted there brings other entries, such as
+    /// `lost+found`.
     pub fn has_logs(&self) -> io::Result<bool> {
         match std::fs::read_dir(self.partitions()) {
-            Ok(mut entries) => Ok(entries.next().is_some()),
+            Ok(mut entries) => entries.try_fold(false, |found, entry| {
+                // The folders of records that were set aside have an extension.
+                let path = entry?.path();
+                Ok(found || path.file_stem().and_then(|stem| FolderName::parse(stem.to_str()?)).is_some())
+            }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
         }
@@ -186,8 +194,16 @@ impl DataDir {
 
     /// Returns the folder that contains the folders of all partitions.
     pub fn partitions(&self) -> PathBuf {
-        self.path.join("partitions")
+        self.path.join(PARTITIONS)
     }
+}
+
+/// Returns the size and the free bytes of the file system that has `folder`. As in `df`, blocks that are reserved for root
+/// count as neither used nor free.
+pub fn space(folder: &Path) -> Option<(u64, u64)> {
+    let disk = rustix::fs::statvfs(folder).ok()?;
+    let blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
+    Some((blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
 }
 
 /// Whether a [refusal](DataDir::refusal) leaves the partition logs usable. Those of an unfinished restore are not.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use tokio::sync::oneshot;
 
 use super::Snapshot;
+use super::data_dir::PARTITIONS;
 use crate::control::membership::change::Changed;
 use crate::metadata::operation::{LogDir, Report};
 use crate::metadata::request::{Refusal, Why};
@@ -22,7 +23,7 @@ pub(super) async fn log_dir(snapshot: oneshot::Receiver<Snapshot>, path: PathBuf
     let shards: Vec<_> =
         shards.into_iter().map(|(_, stats)| stats.ok_or_else(busy)).collect::<Result<_, _>>()?;
     let look = move || {
-        let disk = rustix::fs::statvfs(&path)?;
+        let disk = rustix::fs::statvfs(path.join(PARTITIONS))?;
         std::io::Result::Ok(LogDir {
             path: std::path::absolute(&path)?.display().to_string(),
             total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),

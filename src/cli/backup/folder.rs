@@ -22,7 +22,7 @@ use crate::cli::output::{count, file_error, refused, show, size};
 use crate::cli::progress::{Progress, step};
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::image::Incarnation;
-use crate::runtime::data_dir::{DataDir, DataDirError, LOCK, OLDER_COPY, RESTORED};
+use crate::runtime::data_dir::{DataDir, DataDirError, LOCK, OLDER_COPY, PARTITIONS, RESTORED};
 use crate::store::{self, FILE_NAME, StoreConfig, StoreError};
 
 const MANIFEST: &str = "manifest.json";
@@ -356,7 +356,9 @@ fn names(folder: &Path) -> io::Result<Vec<std::ffi::OsString>> {
 }
 
 fn check_empty(folder: &Path) -> Result<(), Failure> {
-    if folder.exists() && !names(folder).map_err(file_error(folder))?.is_empty() {
+    // An empty disk may be mounted for the partitions.
+    let is_mount = |name: &std::ffi::OsString| name == PARTITIONS && names(&folder.join(name)).is_ok_and(|all| all.is_empty());
+    if folder.exists() && !names(folder).map_err(file_error(folder))?.iter().all(is_mount) {
         let why = "is not empty, and nothing is overwritten: move it away, or choose another folder";
         return Err(refused(format!("{} {why}", folder.display())));
     }

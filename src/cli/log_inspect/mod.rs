@@ -146,7 +146,8 @@ fn walk(folder: &Path, depth: usize, found: &mut Vec<(Kind, PathBuf)>) -> std::i
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
         let (path, kind) = (entry.path(), entry.file_type()?);
-        if kind.is_dir() && depth > 0 {
+        // Only root may read the `lost+found` of a mounted disk.
+        if kind.is_dir() && depth > 0 && entry.file_name() != "lost+found" {
             walk(&path, depth - 1, found)?;
         } else if kind.is_file() {
             match kind_of(&path) {

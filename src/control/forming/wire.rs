@@ -69,10 +69,11 @@ pub enum Refused {
         /// The disk that the cluster has on record for the node.
         known: DiskId,
     },
-    /// The node was removed from the cluster, and its id cannot be used again.
+    /// The node was removed from the cluster. It has its old disk, or its replicas have no other place yet.
     #[error(
-        "node {node} was removed from the cluster. If a `highwater cluster replace {node}` was interrupted, repeat that. \
-         Otherwise move its data directory away, and start it under an id that was never used"
+        "node {node} was removed from the cluster. If it was removed by force and its replicas still wait for a node, or a \
+         replacement was interrupted, run `highwater cluster replace {node}`. Otherwise move its data directory away, and \
+         start it again: it joins as a new node"
     )]
     Removed {
         /// The node that asked to join.

@@ -11,7 +11,8 @@
 //! 2. A leader whose disk is full transfers leadership to another voter, because it cannot append to its log.
 //! 3. A live node replaces a dead voter.
 //! 4. The number of voters is odd, because `2n` voters tolerate no more failures than `2n - 1`.
-//! 5. Otherwise, the voters stay unchanged.
+//! 5. The voters are spread over the racks as evenly as the nodes allow.
+//! 6. Otherwise, the voters stay unchanged.
 
 mod action;
 pub mod change;
@@ -55,7 +56,7 @@ pub struct Node {
     pub disk: DiskId,
     /// The address that other nodes connect to.
     pub at: Endpoint,
-    /// The node's rack, if known. Nodes in racks without a voter are promoted first.
+    /// The node's rack, if known. A node without one counts as a rack of its own.
     pub rack: Option<String>,
     /// Whether the node votes; otherwise it is a learner.
     pub votes: bool,
@@ -141,9 +142,24 @@ impl View {
         let staying = self.nodes.keys().filter(|id| !self.leaving.contains(id)).count();
         match self.voters {
             Some(voters) => usize::try_from(voters).unwrap_or(usize::MAX).max(1),
-            None if staying <= SMALL_CLUSTER => 3,
+            None if staying <= SMALL_CLUSTER || self.needs_three_voters() => 3,
             None => 5,
         }
+    }
+
+    /// Whether three voters survive the loss of any rack, and five do not.
+    fn needs_three_voters(&self) -> bool {
+        let mut racks: BTreeMap<Result<&String, NodeId>, usize> = BTreeMap::new();
+        for (id, node) in self.staying().filter(|(_, node)| node.is_alive()) {
+            *racks.entry(node.rack.as_ref().ok_or(*id)).or_default() += 1;
+        }
+        let seats: usize = racks.values().map(|nodes| *nodes.min(&2)).sum();
+        racks.len() == 3 && seats < 5
+    }
+
+    /// Returns the nodes that may vote and are not leaving.
+    fn staying(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
+        self.nodes.iter().filter(|(id, node)| node.may_vote && !self.leaving.contains(id))
     }
 
     fn has_majority(&self, voters: &BTreeSet<NodeId>) -> bool {
@@ -209,27 +225,23 @@ impl View {
     /// Returns the nodes that should vote, given the current members. The set is empty when no node may vote.
     fn ideal_voters(&self) -> BTreeSet<NodeId> {
         let goal = self.goal();
-        let staying = || self.nodes.iter().filter(|(id, node)| node.may_vote && !self.leaving.contains(id));
-        // The leader is the first to keep its vote, followed by the other live voters.
-        let mut alive: Vec<NodeId> =
-            staying().filter(|(_, node)| node.votes && node.is_alive()).map(|(id, _)| *id).collect();
-        alive.sort_by_key(|id| (*id != self.leader, *id));
-        let with_vote = alive.len();
-        let mut spare: Vec<NodeId> =
-            staying().filter(|(_, node)| !node.votes && node.can_be_promoted()).map(|(id, _)| *id).collect();
-        alive.truncate(goal);
-        while alive.len() < goal && !spare.is_empty() {
-            // Racks without a voter come first, so that the failure of one rack takes fewer voters.
-            let rack_is_new = |id: &NodeId| {
-                let rack = &self.nodes[id].rack;
-                rack.is_some() && !alive.iter().any(|voter| self.nodes[voter].rack == *rack)
+        let is_able = |node: &Node| if node.votes { node.is_alive() } else { node.can_be_promoted() };
+        let able: Vec<(&NodeId, &Node)> = self.staying().filter(|(_, node)| is_able(node)).collect();
+        let with_vote = able.iter().filter(|(_, node)| node.votes).count();
+        let mut alive: Vec<NodeId> = Vec::new();
+        while alive.len() < goal {
+            // Each vote goes to the rack that has the fewest. Among equals, a node that has a vote keeps it.
+            let rank = |(id, node): &&(&NodeId, &Node)| {
+                let is_beside = |voter: &&NodeId| node.rack.is_some() && self.nodes[*voter].rack == node.rack;
+                let in_rack = alive.iter().filter(is_beside).count();
+                (in_rack, **id != self.leader, !node.votes, node.silent >= HEARD_WITHIN, **id)
             };
-            let at = spare.iter().position(rack_is_new).unwrap_or(0);
-            alive.push(spare.remove(at));
+            let Some((id, _)) = able.iter().filter(|(id, _)| !alive.contains(id)).min_by_key(rank) else { break };
+            alive.push(**id);
         }
         let mut voters: BTreeSet<NodeId> = alive.iter().copied().collect();
         if voters.len().is_multiple_of(2) {
-            let dead = staying().find(|(_, node)| node.votes && !node.is_alive()).map(|(id, _)| *id);
+            let dead = self.staying().find(|(_, node)| node.votes && !node.is_alive()).map(|(id, _)| *id);
             match dead {
                 // A dead voter keeps its vote: it may come back, and until then the vote does no harm.
                 Some(dead) if voters.len() < goal && voters.len() <= with_vote => drop(voters.insert(dead)),
@@ -288,10 +300,11 @@ pub enum Admission {
     Refuse(Refused),
 }
 
-/// Decides whether to admit a joining node. `was_here(id)` returns whether that id has ever been in the cluster.
+/// Decides whether to admit a joining node. `was_here(id)` returns whether the cluster still counts on an earlier node
+/// with that id, although it is no member.
 ///
-/// A removed node is refused. If it were admitted with an empty disk, it would have forgotten its votes and could vote
-/// twice in one term.
+/// A removed node is refused with its old disk. Its id may return with a new one: a majority of the others took the old
+/// disk out of the group, so the votes of the two never count together.
 pub fn admit(
     cluster: ClusterId,
     nodes: &BTreeMap<NodeId, Node>,

@@ -24,8 +24,9 @@ use crate::forming::wire::{Joining, Refused};
 use crate::forming::{ClusterId, Member};
 
 pub(super) enum Removal {
-    /// The node leads, and has to transfer the leadership first.
-    HandOver,
+    /// The node has to lose its vote first. It ends as soon as the metadata drops it, and the other voters may have no
+    /// majority without it.
+    Demote,
     /// The metadata has to change before the node leaves the Raft group.
     Record(NodeChange),
     Leave,
@@ -37,8 +38,7 @@ pub(super) fn removal(view: &View, image: &Image, node: NodeId, force: bool) -> 
         let why = format!("node {node} is running: only a dead node can be removed by force");
         return Err(Unchanged::refused(why));
     }
-    if force
-        && let (_, Outcome::NodeRemoved(Err(refusal))) =
+    if let (_, Outcome::NodeRemoved(Err(refusal))) =
             image.clone().try_out(&Command::RemoveNode { node, force })
         && refusal.why != Why::UnknownNode
     {
@@ -48,8 +48,9 @@ pub(super) fn removal(view: &View, image: &Image, node: NodeId, force: bool) -> 
         check_removal(view, node)?;
     }
     Ok(match info {
-        _ if node == view.leader => Removal::HandOver,
+        _ if node == view.leader => Removal::Demote,
         None => Removal::Leave,
+        Some(_) if !force && view.nodes.get(&node).is_some_and(|member| member.votes) => Removal::Demote,
         Some(_) if !force => Removal::Record(NodeChange::Remove),
         // The node stays in the image until the controller has moved its replicas to other nodes.
         Some(info) if info.disk == DiskId::ANY => Removal::Record(NodeChange::GiveUpDisk),
@@ -121,12 +122,11 @@ pub(super) fn replacement(view: &View, facts: Facts<'_>, node: NodeId, loss: &Lo
     }
 }
 
-/// Like [`admit`], but knows the nodes that are being replaced. `was_here` says whether the node may ever have voted.
+/// Like [`admit`], but knows the nodes that are being replaced.
 pub(super) fn admission(
     view: &View,
     image: &Image,
     cluster: ClusterId,
-    was_here: bool,
     joining: &Joining,
 ) -> Admission {
     let Member { node, disk, .. } = joining.member;
@@ -141,7 +141,7 @@ pub(super) fn admission(
             Admission::Refuse(Refused::DiskReplaced { node, known: VACANT })
         }
         None if seat == Some(VACANT) && has_logs => Admission::Move(joining.member.clone()),
-        _ => admit(cluster, &view.nodes, |_| was_here && !is_awaited, joining),
+        _ => admit(cluster, &view.nodes, |_| logs.is_some() && !is_awaited, joining),
     }
 }
 

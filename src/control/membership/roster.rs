@@ -22,7 +22,7 @@ use crate::liveness::Heard;
 
 /// Maximum number of operators' requests that are in progress at the same time.
 const REQUESTS_MAX: usize = 16;
-/// A replacement that takes longer is answered with a request to try again.
+/// A replacement or demotion that takes longer is answered with a request to try again.
 pub(super) const REPLACE_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// Identifies an operator's request, or a step that the leader takes by itself.
@@ -56,6 +56,11 @@ pub enum Output {
 #[derive(Debug)]
 enum Pending {
     Transfer(NodeId),
+    /// The node loses its vote, and is removed after that.
+    Demotion {
+        node: NodeId,
+        deadline: Instant,
+    },
     Removal(NodeId),
     /// `loss` is `None` while the metadata is being changed.
     Replacement {
@@ -119,6 +124,7 @@ impl Roster {
             Input::Recorded(ticket, result) => self.on_recorded(ticket, result),
         }
         if let Some(view) = view {
+            self.advance_demotions(facts, &view);
             self.advance_replacements(facts, &view);
         }
     }
@@ -136,7 +142,7 @@ impl Roster {
             (Some(view), Change::Remove(node) | Change::RemoveByForce(node)) => {
                 let force = matches!(change, Change::RemoveByForce(_));
                 requests::removal(&view, facts.image, *node, force)
-                    .and_then(|removal| self.remove(ticket, &view, *node, removal))
+                    .map(|removal| self.remove(facts.now, ticket, *node, removal))
             }
             (Some(view), &Change::Replace(node)) => {
                 let (loss, deadline) = (Some(Loss::Untried), facts.now + REPLACE_TIME_MAX);
@@ -151,20 +157,24 @@ impl Roster {
         ticket
     }
 
-    /// Decides about a node that asks to join, or announces itself. `was_here` says whether a node with its id may ever
-    /// have voted. An error says why the node has to ask again.
+    /// Decides about a node that asks to join, or announces itself. An error says why the node has to ask again.
+    ///
+    /// `_was_here` is ignored, because the id of a removed node may return.
     pub fn handle_joining(
         &mut self,
         facts: Facts<'_>,
         cluster: ClusterId,
-        was_here: bool,
+        _was_here: bool,
         joining: &Joining,
     ) -> Result<Admission, Unchanged> {
         let view = self.view(facts).ok_or_else(deposed)?;
         if self.replaced().any(|node| node == joining.member.node) {
             return Err(Unchanged::not_now("the node is being replaced"));
         }
-        Ok(requests::admission(&view, facts.image, cluster, was_here, joining))
+        if joining.cluster.is_none() && view.leaving.contains(&joining.member.node) {
+            return Err(Unchanged::not_now("an earlier node with this id is being removed"));
+        }
+        Ok(requests::admission(&view, facts.image, cluster, joining))
     }
 
     /// Takes note of a new term. Returns the members if this node leads.
@@ -182,18 +192,25 @@ impl Roster {
         }
         let nodes = self.tenure.as_mut()?.members(facts, self.me.node, self.patience);
         self.leaving.retain(|node| nodes.contains_key(node));
+        let demoted = self.pending.values().filter_map(|pending| match pending {
+            Pending::Demotion { node, .. } => Some(node),
+            Pending::Removal(node) => nodes.get(node).filter(|member| !member.votes).and(Some(node)),
+            Pending::Transfer(_) | Pending::Replacement { .. } => None,
+        });
+        let leaving = self.leaving.iter().chain(demoted).copied().collect();
         Some(View {
             leader: self.me.node,
             nodes,
             is_changing: self.step.is_some(),
             is_joint: facts.log.is_joint,
             voters: self.voters,
-            leaving: self.leaving.clone(),
+            leaving,
             is_full: facts.log.is_full,
         })
     }
 
     fn on_look(&mut self, facts: Facts<'_>, view: View) {
+        self.advance_demotions(facts, &view);
         self.advance_replacements(facts, &view);
         if self.is_leader_in_name_only() {
             return;
@@ -205,7 +222,7 @@ impl Roster {
                 _ if has_moved => Some(Action::Move(self.me.clone())),
                 Some(Step::SetVoters(voters)) => Some(Action::SetVoters(voters)),
                 Some(Step::TransferLeader(to)) => Some(Action::TransferLeader(to)),
-                Some(Step::Remove(node)) => Some(Action::Remove(node)),
+                Some(Step::Remove(node)) => self.leaving.contains(&node).then_some(Action::Remove(node)),
                 None => None,
             };
             action.into_iter().for_each(|action| self.act_if_answered(facts, action));
@@ -240,15 +257,10 @@ impl Roster {
         Ok(())
     }
 
-    fn remove(&mut self, ticket: Ticket, view: &View, node: NodeId, how: Removal) -> Result<(), Unchanged> {
+    fn remove(&mut self, now: Instant, ticket: Ticket, node: NodeId, how: Removal) {
         match how {
-            Removal::HandOver => {
-                if let Some(to) = view.successor().filter(|_| self.step.is_none()) {
-                    self.act(Action::TransferLeader(to));
-                }
-                let why =
-                    format!("node {node} is the metadata leader and has to transfer the leadership first");
-                return Err(Unchanged::not_now(why));
+            Removal::Demote => {
+                self.pending.insert(ticket, Pending::Demotion { node, deadline: now + REPLACE_TIME_MAX });
             }
             Removal::Record(change) => {
                 self.pending.insert(ticket, Pending::Removal(node));
@@ -256,7 +268,21 @@ impl Roster {
             }
             Removal::Leave => self.let_leave(ticket, node),
         }
-        Ok(())
+    }
+
+    fn advance_demotions(&mut self, facts: Facts<'_>, view: &View) {
+        for ticket in Vec::from_iter(self.pending.keys().copied()) {
+            let Pending::Demotion { node, deadline } = self.pending[&ticket] else { continue };
+            if self.step.is_none() && view.nodes.get(&node).is_none_or(|member| !member.votes) {
+                match requests::removal(view, facts.image, node, false) {
+                    Ok(how) => self.remove(facts.now, ticket, node, how),
+                    Err(unchanged) => self.answer(ticket, Err(unchanged)),
+                }
+            } else if facts.now >= deadline {
+                let why = format!("node {node} could not pass its vote on in time");
+                self.answer(ticket, Err(Unchanged::not_now(why)));
+            }
+        }
     }
 
     fn let_leave(&mut self, ticket: Ticket, node: NodeId) {
@@ -267,7 +293,7 @@ impl Roster {
     fn replaced(&self) -> impl Iterator<Item = NodeId> {
         self.pending.values().filter_map(|pending| match pending {
             Pending::Replacement { node, .. } => Some(*node),
-            Pending::Transfer(_) | Pending::Removal(_) => None,
+            Pending::Transfer(_) | Pending::Demotion { .. } | Pending::Removal(_) => None,
         })
     }
 
@@ -304,7 +330,7 @@ impl Roster {
                 *loss = Some(Loss::Refused(refusal.message));
             }
             (Some(&mut Pending::Removal(node)), Ok(())) => self.let_leave(ticket, node),
-            (Some(Pending::Transfer(_)), _) => unreachable!("a transfer does not change the metadata"),
+            (Some(Pending::Transfer(_) | Pending::Demotion { .. }), _) => unreachable!("these do not change the metadata"),
             (Some(_), Err(refusal)) => self.answer(ticket, Err(refusal.into())),
         }
     }

@@ -118,6 +118,23 @@ fn racks_without_a_voter_come_first() {
 }
 
 #[test]
+fn voters_survive_any_one_of_three_racks_in_whatever_order_nodes_join() {
+    for order in 0..3_u32.pow(7) {
+        let rack = |id: u32| Some((order / 3_u32.pow(id - 1) % 3).to_string());
+        let mut view = view(&[1], &[]).with(1, |node| node.rack = rack(1));
+        for id in 2..=7 {
+            view.nodes.insert(NodeId(id), Node { rack: rack(id), ..node(id, false) });
+            settle(&mut view);
+            let (racks, voters) = (BTreeSet::from_iter((1..=id).map(rack)), view.voters());
+            for lost in racks.iter().filter(|_| racks.len() == 3) {
+                let left = voters.iter().filter(|id| rack(id.0) != *lost).count();
+                assert!(left * 2 > voters.len(), "{view:?}");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_dead_voter_is_replaced_when_somebody_can_take_its_place() {
     assert_eq!(next(&view(&[1, 2, 3], &[4]).dead(&[3])), set(&[1, 2, 4]));
     assert_eq!(next(&view(&[1, 2, 3], &[]).dead(&[3])), None, "two of three are as good as two of two");
@@ -212,11 +229,12 @@ fn take(view: &mut View, step: &Step) {
                 assert!(node.can_be_promoted() && !view.leaving.contains(id), "{step:?} of {view:?}");
             }
             for id in before.difference(voters) {
-                // A live voter loses its vote only when it leaves, or when the voters are too many or an even number.
+                // A live voter loses its vote only when it leaves, for another rack, or when the voters are too many or even.
                 let excused = view.leaving.contains(id)
                     || !view.nodes[id].is_alive()
                     || before.len() > view.goal()
-                    || voters.len() % 2 == 1;
+                    || voters.len() % 2 == 1
+                    || view.nodes[id].rack.is_some();
                 assert!(excused, "{id} lost its vote: {step:?} of {view:?}");
             }
             for (id, node) in &mut view.nodes {
@@ -284,7 +302,7 @@ fn random_clusters_come_to_rest_with_a_live_majority() {
                     let mut new = node(next_id, false);
                     new.may_vote = pick(5) > 0;
                     new.behind = [None, Some(5), Some(5), Some(5_000)][pick(4) as usize];
-                    new.rack = [None, Some("a".into()), Some("b".into())][pick(3) as usize].clone();
+                    new.rack = [None, Some("a"), Some("b"), Some("c")][pick(4) as usize].map(Into::into);
                     view.nodes.insert(NodeId(next_id), new);
                     next_id += 1;
                 }

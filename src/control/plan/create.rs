@@ -10,6 +10,7 @@ use super::*;
 use crate::limits::PARTITIONS_PER_REQUEST_MAX;
 use highwater_metadata::apply::PARTITIONS_PER_TOPIC_MAX;
 use highwater_metadata::command::{CreatePartitions, CreateTopic};
+use highwater_metadata::image::{DiskId, NodeInfo};
 use highwater_metadata::placement::{Load, NewPartitions, NodeView, PlacementError};
 use highwater_metadata::queues::is_ledger;
 use highwater_metadata::request::{MorePartitions, NewTopic};
@@ -127,21 +128,39 @@ fn new_replicas(
 pub(crate) struct Site {
     pub nodes: Vec<NodeView>,
     pub load: Load,
+    /// The nodes that would take replicas if they were up, those with the fewest first.
+    absent: Vec<NodeView>,
 }
 
 impl Site {
     pub fn new(image: &Image) -> Self {
-        let nodes = image.nodes.values().filter(|node| node.takes_replicas());
-        let nodes = nodes.map(|node| NodeView { rack: node.rack.clone(), ..NodeView::new(node.id) });
+        let all = || image.nodes.values().map(AsRef::as_ref);
+        let view = |node: &NodeInfo| NodeView { rack: node.rack.clone(), ..NodeView::new(node.id) };
+        let nodes = all().filter(|node: &&NodeInfo| node.takes_replicas()).map(view);
         let mut load = Load::default();
         for (node, held) in image.loads() {
             load.put(node, held);
         }
-        Self { nodes: nodes.collect(), load }
+        let may_return = |node: &&NodeInfo| node.capabilities.replica && !node.drained && node.disk != DiskId::NONE;
+        let mut absent: Vec<_> = all().filter(may_return).filter(|node| !node.is_active()).map(view).collect();
+        absent.sort_by_key(|node| load.of(node.id).replicas);
+        Self { nodes: nodes.collect(), load, absent }
+    }
+
+    /// Returns the nodes for partitions of `factor` replicas. As in Kafka, nodes that are down make up the number if at
+    /// least one is up. They catch up when they return.
+    fn candidates(&self, factor: usize) -> Vec<NodeView> {
+        let mut nodes = self.nodes.clone();
+        while (1..factor).contains(&nodes.len()) {
+            let in_rack = |new: &&NodeView| nodes.iter().filter(|it| it.rack.is_some() && it.rack == new.rack).count();
+            let Some(next) = self.absent.iter().filter(|it| !nodes.contains(it)).min_by_key(in_rack) else { break };
+            nodes.push(next.clone());
+        }
+        nodes
     }
 
     fn place(&self, placement: &Placement, new: &NewPartitions) -> Result<Vec<Vec<NodeId>>, Refusal> {
-        placement.place(&self.nodes, &self.load, new).map_err(|error| {
+        placement.place(&self.candidates(new.factor), &self.load, new).map_err(|error| {
             let why = match error {
                 PlacementError::NoReplicas | PlacementError::TooFewNodes { .. } => {
                     Why::InvalidReplicationFactor
@@ -248,7 +267,7 @@ fn more_partitions(
         return Err(Refusal::new(Why::InvalidPartitions, words));
     };
     let count = within(count, room)?;
-    let factor = topic.partitions.head().map_or(1, |p| p.replicas.len());
+    let factor = topic.partitions.head().map_or(1, |p| p.replicas.len() - p.removing.len());
     let first = PartitionIndex(u32::try_from(had).expect("bounded by PARTITIONS_PER_TOPIC_MAX"));
     let replicas = if more.assignment.is_empty() {
         site.place(basis.placement, &NewPartitions { topic: id, first, count, factor })?

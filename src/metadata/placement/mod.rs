@@ -227,7 +227,7 @@ pub enum PlacementError {
     NoReplicas,
     /// The replication factor exceeds the number of available nodes.
     #[error(
-        "{factor} replicas need {factor} nodes, but only {nodes} can take replicas: start or undrain nodes, or ask for \
+        "{factor} replicas need {factor} nodes, but only {nodes} can take replicas: add or undrain nodes, or ask for \
          fewer replicas"
     )]
     TooFewNodes {

@@ -326,6 +326,6 @@ impl World for Node {
     }
 
     fn disk_free_bytes(&self) -> Option<u64> {
-        rustix::fs::statvfs(&self.data_dir).ok().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+        super::data_dir::space(&self.data_dir.join(super::data_dir::PARTITIONS)).map(|(_, free)| free)
     }
 }

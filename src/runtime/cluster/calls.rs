@@ -138,10 +138,8 @@ impl Cluster {
 
     fn on_joining_at_leader(&mut self, call: Incoming, joining: Joining, image: &Image) {
         let State::Running(running) = &mut self.state else { return };
-        // Every node that may have voted is a founder or has registered.
         let node = joining.member.node;
-        let was_here = running.founders.get(node).is_some() || running.raft.has_applied_of(node);
-        let admission = match running.members.admit(image, running.cluster, was_here, &joining) {
+        let admission = match running.members.admit(image, running.cluster, &joining) {
             Ok(admission) => admission,
             Err(unchanged) => return answer(call, &JoinAnswer::NotNow(unchanged.why)),
         };

@@ -79,10 +79,9 @@ impl Members {
         &mut self,
         image: &Image,
         cluster: ClusterId,
-        was_here: bool,
         joining: &Joining,
     ) -> Result<Admission, Unchanged> {
-        self.call(image, |roster, facts| roster.handle_joining(facts, cluster, was_here, joining))
+        self.call(image, |roster, facts| roster.handle_joining(facts, cluster, false, joining))
     }
 
     fn call<T>(&mut self, image: &Image, call: impl FnOnce(&mut Roster, Facts<'_>) -> T) -> T {

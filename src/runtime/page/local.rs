@@ -24,6 +24,7 @@ use crate::net::body::seal;
 #[cfg(feature = "remote")]
 use crate::runtime::bucket::{Bucket, Status};
 use crate::runtime::damage::{Report, Silence};
+use crate::runtime::data_dir::{PARTITIONS, space};
 use crate::runtime::io_backend::IoStatus;
 use crate::runtime::{Command, ask};
 
@@ -216,13 +217,11 @@ impl Local {
         })
     }
 
-    /// Returns `(total bytes, free bytes)` of the data directory's file system.
+    /// Returns `(total bytes, free bytes)` of the data directory's file system, or of the partitions' if that is fuller.
     pub async fn disk(&self) -> Option<(u64, u64)> {
-        let data_dir = self.data_dir.clone();
-        let disk = off_core(move || rustix::fs::statvfs(data_dir)).await.ok()?;
-        // As in `df`, blocks that are reserved for root count as neither used nor free.
-        let blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
-        Some((blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
+        let folders = [self.data_dir.join(PARTITIONS), self.data_dir.clone()];
+        let free_permille = |&(bytes, free): &(u64, u64)| u128::from(free) * 1000 / u128::from(bytes.max(1));
+        off_core(move || folders.iter().filter_map(|folder| space(folder)).min_by_key(free_permille)).await
     }
 
     async fn node(&self, sample: &Sample) -> NodeFigures {

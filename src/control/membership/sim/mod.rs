@@ -64,6 +64,8 @@ struct Host {
     has_joined: bool,
     /// Whether the host has lost its logs, and has not copied them again.
     is_empty: bool,
+    /// Whether the host has joined under the id of a removed node, and has not registered yet.
+    is_new: bool,
     incarnation: u64,
     /// `None` while the node is down.
     roster: Option<Roster>,
@@ -123,7 +125,7 @@ impl World {
             let disk = world.empty_disk();
             let (has_joined, is_empty, is_welcome) = (true, false, false);
             let host =
-                Host { disk, logs: disk, has_joined, is_empty, incarnation: 0, roster: None, is_welcome };
+                Host { disk, logs: disk, has_joined, is_empty, is_new: false, incarnation: 0, roster: None, is_welcome };
             world.hosts.insert(node, host);
             world.log.found(node, disk, node.0 <= 3);
             world.start(node);
@@ -324,7 +326,8 @@ impl World {
     fn come_up(&mut self, node: NodeId, leader: NodeId) -> Result<(), Broken> {
         let Host { disk, has_joined, is_welcome, .. } = self.hosts[&node];
         if self.answers(node) && is_welcome {
-            match self.image.nodes.contains_key(&node) {
+            let is_new = std::mem::take(&mut self.host(node).is_new);
+            match self.image.nodes.contains_key(&node) || is_new {
                 true => self.register(node),
                 false if node != leader => self.crash(node),
                 false => {}
@@ -338,7 +341,13 @@ impl World {
             Some(Ok(Admission::Known)) => {
                 (self.host(node).has_joined, self.host(node).is_welcome) = (true, true)
             }
-            Some(Ok(Admission::Add(new))) => self.begin(leader, Work::Act(None, Action::Add(new))),
+            Some(Ok(Admission::Add(new))) => {
+                if !self.image.nodes.contains_key(&node) {
+                    self.host(node).is_new = true;
+                    self.dismissed.remove(&node);
+                }
+                self.begin(leader, Work::Act(None, Action::Add(new)));
+            }
             Some(Ok(Admission::Move(new))) => self.begin(leader, Work::Act(None, Action::Move(new))),
             Some(Ok(Admission::Refuse(Refused::DiskReplaced { known: VACANT, .. }))) if has_joined => {
                 self.lose(node, false);
@@ -431,6 +440,7 @@ impl World {
     fn wish_for(&self, node: NodeId) -> Option<Change> {
         let is_member = self.log.members.contains_key(&node);
         match self.image.nodes.get(&node) {
+            None if self.hosts[&node].is_new && self.is_seated(node) => None,
             None => is_member.then_some(Change::Remove(node)),
             Some(_) if self.dismissed.contains(&node) => is_member.then_some(Change::RemoveByForce(node)),
             // A forced removal has given its disk up, and the answer was lost.
