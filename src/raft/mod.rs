@@ -12,6 +12,7 @@
 //! [`Store`] runs the same driver outside a Highwater node, to replicate a state machine of your own.
 
 mod admin;
+mod candidacy;
 mod cold_start;
 mod diverged;
 mod heartbeat;
@@ -389,6 +390,7 @@ pub struct Raft(Rc<Inner>);
 
 struct Inner {
     node: NodeId,
+    disk: DiskId,
     heartbeat: Duration,
     /// Timeout of each step of a leadership transfer; equal to the maximum election timeout.
     patience: Duration,
@@ -441,6 +443,7 @@ impl Raft {
     ) -> Result<Self, RaftError> {
         runtime::seed(config.seed);
         let openraft = config.openraft().map_err(|error| RaftError::Config(error.to_string()))?;
+        let disk = storage.disk();
         let Storage { folder, log, machine, snapshot, election_wait } = storage;
         let counters = Counters::default();
         let incarnation = OwnIncarnation::new(config.node, config.incarnation.0, config.seed);
@@ -516,6 +519,7 @@ impl Raft {
         let snapshots = (group.clone(), Rc::clone(&shared));
         let tasks = [
             tokio::task::spawn_local(proposer.run(asked)),
+            tokio::task::spawn_local(candidacy::guard(group.clone(), id, disk)),
             tokio::task::spawn_local(watch(group.clone(), owner, heard, silence)),
             tokio::task::spawn_local(async move {
                 let (group, shared) = snapshots;
@@ -529,6 +533,7 @@ impl Raft {
         let tasks = tasks.iter().chain(&asking).chain(&flushing).map(|task| task.abort_handle()).collect();
         let inner = Inner {
             node: config.node,
+            disk,
             heartbeat: config.heartbeat,
             patience: config.election_max,
             request_transfer,
@@ -547,9 +552,10 @@ impl Raft {
 
     /// Starts an election without delay if this node is the only voter, because no other node can be leading.
     async fn elect_sole_voter(&self) {
-        let me = raft_id(self.0.node);
+        let (me, disk) = (raft_id(self.0.node), self.0.disk);
         let is_sole = move |state: &openraft::RaftState<TypeConfig>| {
-            state.membership_state.effective().voter_ids().eq([me])
+            let membership = state.membership_state.effective();
+            membership.voter_ids().eq([me]) && !candidacy::names_predecessor(membership, me, disk)
         };
         if let Ok(true) = self.0.group.with_raft_state(is_sole).await {
             // An error means that the group has ended, which an event reports.
@@ -566,6 +572,9 @@ impl Raft {
     pub async fn succeed(&self, gone: NodeId, turn: u32) {
         tokio::time::sleep(self.0.heartbeat * turn.min(SUCCESSION_TURNS - 1) / SUCCESSION_TURNS).await;
         for _ in 0..SUCCESSION_TRIES {
+            if self.check_disk(self.0.node, self.0.disk).is_err() {
+                return;
+            }
             // An error means that the group has ended, which an event reports.
             if self.status().leader != Some(gone) || self.0.group.trigger().elect(true).await.is_err() {
                 return;

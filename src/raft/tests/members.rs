@@ -15,6 +15,26 @@ use super::world::{A, B, C, D, STUCK, World, member, register, run, take_one};
 use crate::net::Incoming;
 
 #[test]
+fn nodes_that_took_the_ids_of_voters_do_not_elect_each_other() {
+    run(async || {
+        let mut world = World::new(19);
+        for node in [A, B, C] {
+            world.start(node).await;
+        }
+        let earlier = |node| (node, Member { disk: DiskId(99), ..member(node) });
+        world.raft(A).initialize(&[(A, member(A)), earlier(B), earlier(C)].into()).await.unwrap();
+        assert_eq!(world.leader().await, A);
+        world.commit(A, &register()).await;
+        let term = world.raft(A).status().term;
+        world.kill(A).await;
+        world.raft(B).succeed(A, 0).await;
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!([B, C].map(|node| world.raft(node).status().term), [term; 2]);
+        world.end().await;
+    });
+}
+
+#[test]
 fn leadership_moves_where_it_is_told() {
     run(async || {
         let mut world = World::of_three(8).await;
