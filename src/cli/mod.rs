@@ -29,6 +29,7 @@ mod orders;
 mod output;
 mod partition;
 mod patience;
+mod planning;
 mod progress;
 mod rotation;
 mod serve;

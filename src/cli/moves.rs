@@ -11,23 +11,29 @@ use serde_json::{Value, json};
 
 use super::AdminArgs;
 use super::output::{count, list, refused};
-use super::progress::Progress;
+use super::progress::{Progress, step};
 use crate::error::Failure;
-use crate::metadata::placement::{MovePlan, NodeView, Placed};
-use crate::metadata::queues::{is_ledger, ledger_name};
+use crate::metadata::balance::Reason;
 use crate::runtime::layout::{Layout, Partition};
 
 /// Maximum number of partitions in one request.
 const REQUEST_PARTITIONS_MAX: usize = 1000;
 
 /// A partition and its target replicas.
-pub(super) type Move<'a> = (&'a Partition, Vec<NodeId>);
+pub(super) struct Move<'a> {
+    pub partition: &'a Partition,
+    pub to: Vec<NodeId>,
+    /// Why the planner has chosen the move, if it has.
+    pub reason: Option<Reason>,
+    /// Whether the move is only waited for.
+    pub has_begun: bool,
+}
 
 /// How many partitions move at a time.
 #[derive(Debug, Args)]
 pub(super) struct Pace {
     /// Number of partitions that are copied at the same time
-    #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = Pace::USUAL.parallel, value_parser = clap::value_parser!(u16).range(1..))]
     parallel: u16,
 }
 
@@ -40,42 +46,42 @@ pub(super) fn summary(admin: &AdminArgs) -> Result<Layout, Failure> {
     admin.get("/cluster/moving")
 }
 
+/// Makes a change, and says so if that has raised the feature level.
+pub(super) fn noting_level<T>(
+    admin: &AdminArgs,
+    change: impl FnOnce() -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let level = || Ok::<_, Failure>(admin.get::<Value>("/cluster")?["feature_level"].as_u64().unwrap_or(0));
+    let (before, done, now) = (level()?, change()?, level()?);
+    if before < now {
+        step(&format!(
+            "the feature level rose from {before} to {now}, which rules out a downgrade to releases without it"
+        ));
+    }
+    Ok(done)
+}
+
 pub(super) fn not_a_member(id: NodeId) -> Failure {
     refused(format!("node {id} is not in the cluster; `highwater cluster status` shows all"))
 }
 
-/// Returns the input for planning replica moves: the nodes that accept replicas, and each partition's replica set. A
-/// partition that is moving is listed with its target replicas.
-pub(super) fn site(layout: &Layout) -> (Vec<NodeView>, Vec<Placed>) {
-    let nodes = layout.nodes.iter().filter(|(_, node)| node.takes_replicas);
-    let nodes = nodes.map(|(id, node)| NodeView { rack: node.rack.clone(), ..NodeView::new(*id) });
-    // A ledger that lies beside its topic moves with it, so it needs no plan of its own.
-    let beside = layout.partitions.iter().map(|p| ((ledger_name(p.id().topic), p.partition), p.target()));
-    let beside = BTreeMap::from_iter(beside);
-    let follows = |p: &Partition| {
-        is_ledger(&p.topic) && beside.get(&(p.topic.clone(), p.partition)) == Some(&p.target())
-    };
-    (
-        nodes.collect(),
-        layout.partitions.iter().filter(|p| !follows(p)).map(|p| (p.id(), p.target()).into()).collect(),
-    )
-}
-
-/// Returns the plan's moves, plus the moves that are already in progress.
-pub(super) fn of_plan<'a>(layout: &'a Layout, plan: &MovePlan) -> Vec<Move<'a>> {
-    let mut planned: BTreeMap<_, _> =
-        plan.partitions.iter().map(|p| (p.partition, p.after.clone())).collect();
-    let mut target = |p: &Partition| planned.remove(&p.id()).or_else(|| p.is_moving().then(|| p.target()));
-    let mut moves: Vec<_> = layout.partitions.iter().filter_map(|p| Some((p, target(p)?))).collect();
-    moves.sort_by_key(|(partition, _)| !partition.is_moving());
-    moves
-}
-
 pub(super) fn to_json(moves: &[Move<'_>]) -> Value {
-    moves
-        .iter()
-        .map(|(p, to)| json!({"topic": p.topic, "partition": p.partition, "from": p.replicas, "to": to}))
-        .collect()
+    let one = |Move { partition: p, to, reason, .. }: &Move<'_>| {
+        let reason = reason.map(|reason| reason.to_string());
+        json!({"topic": p.topic, "partition": p.partition, "from": p.replicas, "to": to, "reason": reason})
+    };
+    moves.iter().map(one).collect()
+}
+
+/// Starts moves. Those that the planner has chosen must not pin their partitions, if the cluster `has_pins`.
+pub(super) fn start(admin: &AdminArgs, moves: &[Move<'_>], has_pins: bool) -> Result<(), Failure> {
+    let new = moves.iter().filter(|it| !it.has_begun);
+    let (planned, placed): (Vec<_>, Vec<_>) = new.partition(|it| has_pins && it.reason.is_some());
+    for some in planned.chunks(REQUEST_PARTITIONS_MAX) {
+        let one = |Move { partition: p, to, reason, .. }: &&Move<'_>| json!({"topic": p.topic, "partition": p.partition, "replicas": to, "reason": reason});
+        admin.post::<Value>("/partitions/rebalance", &some.iter().map(one).collect())?;
+    }
+    post(admin, "reassign", placed.iter().map(|it| (it.partition, Some(&it.to))))
 }
 
 /// Posts `(partition, new replicas)` pairs to the admin endpoint `/partitions/{route}`. Pass `None` as the replicas if
@@ -102,14 +108,17 @@ pub(super) fn prefer<'a>(admin: &AdminArgs, partitions: impl Iterator<Item = &'a
 }
 
 impl Pace {
+    pub const USUAL: Self = Self { parallel: 32 };
+
     /// Starts the moves, and waits until all of them are complete.
     pub fn carry_out(&self, admin: &AdminArgs, moves: &[Move<'_>]) -> Result<(), Failure> {
         let (mut progress, mut waiting, mut running) = (Progress::new(), moves, BTreeSet::new());
+        let has_pins = summary(admin)?.has_pins;
         while !(waiting.is_empty() && running.is_empty()) {
             let next;
             (next, waiting) = waiting.split_at(waiting.len().min(usize::from(self.parallel) - running.len()));
-            post(admin, "reassign", next.iter().map(|(partition, to)| (*partition, Some(to))))?;
-            running.extend(next.iter().map(|(partition, _)| partition.id()));
+            start(admin, next, has_pins)?;
+            running.extend(next.iter().map(|it| it.partition.id()));
             let now = summary(admin)?;
             let moving: Vec<_> = now.partitions.iter().filter(|p| running.contains(&p.id())).collect();
             running = moving.iter().map(|p| p.id()).collect();
@@ -123,7 +132,8 @@ impl Pace {
                 ));
             }
         }
-        let wanted: BTreeMap<_, _> = moves.iter().map(|(partition, to)| (partition.id(), to)).collect();
+        let wanted: BTreeMap<_, _> =
+            moves.iter().filter(|it| !it.has_begun).map(|it| (it.partition.id(), &it.to)).collect();
         let now = layout(admin)?;
         let moved = now.partitions.iter().filter(|p| wanted.contains_key(&p.id()));
         if let Some(other) = moved.clone().find(|p| p.replicas != *wanted[&p.id()]) {

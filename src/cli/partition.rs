@@ -11,10 +11,12 @@ use serde_json::{Value, json};
 use super::AdminArgs;
 use super::cores::{self, Placement};
 use super::damage::accept;
-use super::moves::{self, Pace, layout};
+use super::moves::{self, Move, Pace, layout, noting_level};
 use super::output::{Table, count, list, or_dash, printable, refused, show};
+use super::planning::Planned;
 use super::progress::step;
 use super::values::{Target, target};
+use crate::control::balancing::Goal;
 use crate::error::Failure;
 use crate::runtime::layout::Partition;
 
@@ -23,10 +25,13 @@ Examples:
   highwater partition list --unhealthy
   highwater partition move orders:3 --to 4,1,2
   highwater partition move orders:3 --core 2
+  highwater partition move orders --replicas 3
+  highwater partition unpin orders
   highwater partition cancel orders:3
   highwater partition elect orders
 
-A partition stays available while it moves: the old replicas leave once the new ones are in sync.
+A partition stays available while it moves: the old replicas leave once the new ones are in sync. `move --to` and `cancel` pin
+it, so that the balancer leaves it where it is.
 ";
 
 /// The subcommands of `highwater partition`.
@@ -43,6 +48,10 @@ pub enum PartitionCommand {
     /// Give up damaged records that no replica has, so that their partition is served again
     #[command(after_help = accept::HELP)]
     AcceptLoss(accept::AcceptLossArgs),
+    /// Keep partitions on their nodes: the balancer and `cluster rebalance` leave them alone
+    Pin(Chosen),
+    /// Let the balancer move partitions again
+    Unpin(Chosen),
 }
 
 /// The partitions that a command changes.
@@ -75,8 +84,11 @@ pub struct ListArgs {
 #[derive(Debug, Args)]
 pub struct MoveArgs {
     /// The complete list of replica nodes after the move, with the leader first
-    #[arg(long, required_unless_present = "core", value_name = "NODE,...", value_delimiter = ',')]
+    #[arg(long, required_unless_present_any = ["core", "replicas"], value_name = "NODE,...", value_delimiter = ',')]
     to: Vec<u32>,
+    /// Change the number of replicas instead, and let the planner choose the nodes
+    #[arg(long, value_name = "N", conflicts_with_all = ["to", "core", "node"], value_parser = clap::value_parser!(u16).range(1..=32))]
+    replicas: Option<u16>,
     /// Move the replicas to this core of their nodes instead, counted from 0 among the shards
     #[arg(long, conflicts_with_all = ["to", "fewer_replicas", "no_wait"])]
     core: Option<u16>,
@@ -112,6 +124,8 @@ impl PartitionCommand {
             Self::List(ListArgs { targets, admin, .. })
             | Self::Move(MoveArgs { chosen: Chosen { targets, admin }, .. })
             | Self::Elect(ElectArgs { chosen: Chosen { targets, admin }, .. })
+            | Self::Pin(Chosen { targets, admin })
+            | Self::Unpin(Chosen { targets, admin })
             | Self::Cancel(Chosen { targets, admin }) => (targets, admin),
             Self::AcceptLoss(args) => {
                 args.target()?.map(|target| find(&args.admin, &[target])).transpose()?;
@@ -137,6 +151,10 @@ impl PartitionCommand {
                 step(&format!("cancelling {}", count(partitions.len(), "move")));
                 moves::post(admin, "reassign", partitions.iter().map(|p| (p, None)))?;
             }
+            Self::Pin(_) => {
+                noting_level(admin, || moves::post(admin, "pin", partitions.iter().map(|p| (p, None))))?
+            }
+            Self::Unpin(_) => moves::post(admin, "unpin", partitions.iter().map(|p| (p, None)))?,
             Self::Elect(args) => {
                 let route = if args.unclean { "elect-unclean" } else { "elect" };
                 moves::post(admin, route, partitions.iter().map(|p| (p, None)))?;
@@ -165,13 +183,19 @@ impl MoveArgs {
         }
         let admin = &self.chosen.admin;
         let to: Vec<NodeId> = self.to.iter().copied().map(NodeId).collect();
+        let replicas = self.replicas.map_or(to.len(), usize::from);
         let before = |p: &Partition| p.replicas.len() - p.adding.len();
-        if let Some(p) = partitions.iter().find(|p| !self.fewer_replicas && to.len() < before(p)) {
+        if let Some(p) = partitions.iter().find(|p| !self.fewer_replicas && replicas < before(p)) {
             return Err(refused(format!(
-                "{} has {} replicas: name as many nodes in --to, or delete copies with --fewer-replicas",
+                "{} has {} replicas: ask for as many, or delete copies with --fewer-replicas",
                 p.name(),
                 before(p)
             )));
+        }
+        if self.replicas.is_some() {
+            let partitions = &partitions.iter().map(Partition::id).collect();
+            let planned = Planned::new(admin, Goal::Resize { partitions, replicas })?.complete()?;
+            return self.carry_out(&planned.moves(|p| partitions.contains(&p.id())));
         }
         let is_new = |id| to.contains(id) && partitions.iter().any(|p| !p.replicas.contains(id));
         let nodes = moves::summary(admin)?.nodes;
@@ -182,10 +206,16 @@ impl MoveArgs {
         if let Some(p) = partitions.iter().find(|p| p.target().len() != to.len()) {
             step(&format!("this changes the number of replicas from {} to {}", p.target().len(), to.len()));
         }
-        if self.no_wait {
-            return moves::post(admin, "reassign", partitions.iter().map(|p| (p, Some(&to))));
+        let one = |partition| Move { partition, to: to.clone(), reason: None, has_begun: false };
+        self.carry_out(&Vec::from_iter(partitions.iter().map(one)))
+    }
+
+    fn carry_out(&self, all: &[Move<'_>]) -> Result<(), Failure> {
+        let admin = &self.chosen.admin;
+        match self.no_wait {
+            true => moves::start(admin, all, moves::summary(admin)?.has_pins),
+            false => self.pace.carry_out(admin, all),
         }
-        self.pace.carry_out(admin, &partitions.iter().map(|p| (p, to.clone())).collect::<Vec<_>>())
     }
 }
 
@@ -228,12 +258,13 @@ fn render(partitions: &[Partition], admin: &AdminArgs, out: &mut dyn Write) -> R
             leader,
             list(&p.replicas),
             list(&p.in_sync),
-            trouble(p).unwrap_or_else(|| "ok".into()),
+            trouble(p).unwrap_or_else(|| "ok".into()) + if p.is_pinned { ", pinned" } else { "" },
             list(&cores.iter().map(|core| or_dash(*core)).collect::<Vec<_>>()),
         ]);
         values.push(json!({
             "topic": p.topic, "partition": p.partition, "leader": p.leader, "replicas": p.replicas,
             "in_sync": p.in_sync, "adding": p.adding, "removing": p.removing, "cores": cores,
+            "pinned": p.is_pinned,
         }));
     }
     let text = if partitions.is_empty() { "no such partitions".into() } else { table.render("") };

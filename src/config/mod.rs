@@ -48,6 +48,8 @@ pub use highwater_shards::ids::NodeId;
 use highwater_shards::log::journal::OnDamage;
 use highwater_shards::mail::Durability;
 
+#[doc(inline)]
+pub use crate::control::balancing::{BalanceMode, BalancerConfig};
 pub use admin::AdminAccess;
 pub use broker::ClientLimits;
 pub use clients::{ClientSecurity, OAuth};
@@ -196,6 +198,8 @@ pub struct Cluster {
     pub topic_defaults: TopicDefaults,
     /// How the replicas of new partitions are placed on nodes.
     pub placement: Placement,
+    /// How replicas and leaderships move between nodes by themselves.
+    pub balancer: BalancerConfig,
 }
 
 /// Highest node id. With `routing: core`, each shard is advertised with the broker id `node_id * 1024 + shard`.
@@ -596,6 +600,7 @@ impl Default for Config {
                     dirty_permille: 500,
                 },
                 placement: Placement::default(),
+                balancer: BalancerConfig::default(),
             },
             security: Security {
                 cluster_secret: None,

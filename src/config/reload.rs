@@ -20,11 +20,21 @@ const LIVE: &[(&str, Adopt)] = &[
     ("security.cluster_secret_next_file", |to, new| {
         to.security.cluster_secret_next_file.clone_from(&new.security.cluster_secret_next_file)
     }),
+    ("cluster.balance", adopt_balancer),
+    ("cluster.balancer.interval_ms", adopt_balancer),
+    ("cluster.balancer.dead_after_ms", adopt_balancer),
+    ("cluster.balancer.disk_percent_max", adopt_balancer),
+    ("cluster.balancer.moves_max", adopt_balancer),
+    ("cluster.balancer.bytes_per_second", adopt_balancer),
     ("log.level", |to, new| to.log.level.clone_from(&new.log.level)),
     ("cluster.replication.catch_up_bytes_per_second", |to, new| {
         to.cluster.replication.catch_up_bytes_per_second = new.cluster.replication.catch_up_bytes_per_second;
     }),
 ];
+
+fn adopt_balancer(to: &mut Config, new: &Config) {
+    to.cluster.balancer = new.cluster.balancer;
+}
 
 /// A key whose value differs between two configurations. Secrets are hidden.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

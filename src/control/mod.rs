@@ -7,6 +7,8 @@
 #![cfg_attr(not(internals), doc(hidden))]
 
 mod balancer;
+#[doc(hidden)]
+pub mod balancing;
 mod core;
 pub mod forming;
 mod io;
@@ -14,6 +16,8 @@ pub mod lease;
 mod limits;
 pub mod liveness;
 pub mod membership;
+#[doc(hidden)]
+pub mod outages;
 mod plan;
 mod producer_ids;
 mod refill;

@@ -1,5 +1,5 @@
 //! Replication throttles (KIP-73): computes each shard's rate limits from the per-node rates and each topic's
-//! list of throttled replicas.
+//! list of throttled replicas, and from the balancer's moves.
 //!
 //! Leaders push records to followers, so a leader enforces both the leader rate and the follower rate. A follower's
 //! rate is split evenly among the leader nodes, and then among each node's sending shards. For example, 12 MB/s from 2
@@ -19,6 +19,28 @@ use highwater_shards::ids::{NodeId, PartitionIndex};
 use super::route::Brokers;
 
 pub(super) fn of(brokers: Brokers<'_>) -> Throttles {
+    let mut throttles = of_moves(brokers);
+    throttles.extend(of_settings(brokers));
+    throttles
+}
+
+/// Returns the limits of the balancer's moves. A shard has one limit for each follower, so its moves there add up.
+fn of_moves(Brokers { image, this }: Brokers<'_>) -> Throttles {
+    let (mut sums, mut own) = (BTreeMap::new(), Vec::new());
+    for (&id, moving) in &image.balance.moves {
+        let led = image.partition(id).filter(|state| state.leader == Some(this));
+        let Some((state, rate)) = led.zip(moving.bytes_per_second) else { continue };
+        for &follower in &state.adding {
+            *sums.entry((image.local_shard(id), follower)).or_insert(0) += rate;
+            own.push((id, follower));
+        }
+    }
+    let limit =
+        |id, follower| Throttle { leader: None, follower: Some(sums[&(image.local_shard(id), follower)]) };
+    own.into_iter().map(|(id, follower)| ((id, follower), limit(id, follower))).collect()
+}
+
+fn of_settings(brokers: Brokers<'_>) -> Throttles {
     let Brokers { image, this } = brokers;
     if image.nodes.values().all(|node| node.config.is_empty()) {
         return Throttles::new();

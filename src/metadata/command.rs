@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
 pub use self::{ConfigChange as SettingChange, ConfigOp as SettingOp};
+use super::balance::BalanceChange;
 use super::envelope::{self, EnvelopeError, Schema};
 use super::groups::GroupChange;
 use super::image::{Capabilities, DiskId, Endpoint, FeatureLevel, Incarnation, RegistrationEpoch};
@@ -211,6 +212,10 @@ pub enum Command {
     RaiseVeto(Vec<Handover>),
     /// Passes the lead of partitions to such followers.
     UpholdVeto(Vec<Handover>),
+    /// Changes the state of balancing, and raises the cluster's feature level to [`FeatureLevel::BALANCE`].
+    Balance(BalanceChange),
+    /// Like [`Command::Reassign`], and pins the partitions. Needs [`FeatureLevel::BALANCE`].
+    Place(Vec<ReassignTopic>),
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -452,7 +457,7 @@ impl Command {
             Self::ElectLeaders(elect) => {
                 4 + elect.topics.iter().map(|(_, indexes)| 22 + 5 * indexes.len()).sum::<usize>()
             }
-            Self::Reassign(topics) => topics.iter().map(ReassignTopic::weight).sum(),
+            Self::Reassign(topics) | Self::Place(topics) => topics.iter().map(ReassignTopic::weight).sum(),
             Self::Stage(stage) => 32 + replica_sets(&stage.replicas),
             Self::CreateStaged { topic, .. } => 10 + topic.weight(),
             Self::GrowStaged { more, .. } => 10 + more.weight(),
@@ -462,6 +467,8 @@ impl Command {
             Self::Queue(change) => change.weight(),
             Self::Tier(change) => change.weight(),
             Self::HandOver(all) | Self::RaiseVeto(all) | Self::UpholdVeto(all) => HANDOVER_WEIGHT * all.len(),
+            Self::Balance(BalanceChange::Move(_, new)) => 64 + replica_set(&new.replicas),
+            Self::Balance(_) => 64,
             Self::Security(change) => change.weight(),
             Self::SetListeners { listeners, .. } => {
                 18 + listeners.iter().map(Advertised::weight).sum::<usize>()

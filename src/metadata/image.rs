@@ -95,8 +95,11 @@ impl FeatureLevel {
     pub const VETO: Self = Self(10);
     /// At this level and above, a commit by quorum takes a majority of the ISR and the ELR.
     pub const MAJORITIES: Self = Self(10);
+    /// Nodes that support this level report their load. At this level and above, the metadata holds the state of
+    /// balancing between nodes.
+    pub const BALANCE: Self = Self(11);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(10);
+    pub const HIGHEST: Self = Self(11);
 }
 
 impl Default for FeatureLevel {
@@ -156,6 +159,9 @@ pub struct Image {
     /// What is in the bucket.
     #[doc(hidden)]
     pub tiers: crate::tiers::Tiers,
+    /// The state of balancing between nodes.
+    #[doc(hidden)]
+    pub balance: crate::balance::Balance,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
     /// An index that detects colliding topic names, such as `a.b` and `a_b`, which would get the same metric names. The

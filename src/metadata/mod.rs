@@ -5,6 +5,8 @@
 
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod apply;
+#[doc(hidden)]
+pub mod balance;
 mod broker_settings;
 pub mod cluster_id;
 #[cfg_attr(not(internals), doc(hidden))]

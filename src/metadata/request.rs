@@ -115,6 +115,9 @@ pub enum Request {
     /// Changes what the cluster has in its bucket. The reply is [`Reply::Store`].
     #[doc(hidden)]
     Tier(crate::tiers::Change),
+    /// Changes the state of balancing. Each change succeeds or fails by itself, and the reply is [`Reply::Reassign`].
+    #[doc(hidden)]
+    Balance(Vec<crate::balance::BalanceChange>),
 }
 
 /// An action that an operator can take on a node.

@@ -14,6 +14,7 @@ use highwater_shards::ids::{
 use highwater_shards::repair::Veto;
 use serde::{Deserialize, Serialize};
 
+use super::balance::Balance;
 use super::envelope::{self, EnvelopeError, Schema};
 use super::group_config::GroupConfig;
 use super::groups::StoredGroup;
@@ -28,7 +29,9 @@ use super::quotas::{Entity, Rates};
 use super::security::Security;
 use super::tiers::Tiers;
 
-const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 10 };
+const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 11 };
+/// The snapshot schema used while the feature level is below [`FeatureLevel::BALANCE`]. It lacks [`Balance`].
+const WITHOUT_BALANCE: Schema = Schema { schema: 10, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::VETO`]. It lacks [`Vetoes`].
 const WITHOUT_VETOES: Schema = Schema { schema: 9, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::TIERS`]. It lacks [`Tiers`].
@@ -231,7 +234,11 @@ pub fn encode(image: &Image) -> Vec<u8> {
     if image.feature_level < FeatureLevel::VETO {
         return envelope::seal(WITHOUT_VETOES, &(rest, &image.tiers));
     }
-    envelope::seal(SNAPSHOT, &(rest, &image.tiers, Vetoes::from_iter(image.vetoes.clone())))
+    let rest = (rest, &image.tiers, Vetoes::from_iter(image.vetoes.clone()));
+    if image.feature_level < FeatureLevel::BALANCE {
+        return envelope::seal(WITHOUT_BALANCE, &rest);
+    }
+    envelope::seal(SNAPSHOT, &(rest, &image.balance))
 }
 
 /// Decodes a snapshot of schema 8 or older. Fields that an older version lacks are left empty.
@@ -262,19 +269,23 @@ fn open_without_tiers(bytes: &[u8]) -> Result<(WithStore, Level5, Assured, Queue
 /// Decodes the cluster metadata from the output of [`encode`]. A snapshot does not include this node's assignment of
 /// partitions to shards, so that assignment is empty.
 pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
-    let (rest, tiers, vetoes) = match envelope::open(SNAPSHOT, bytes) {
+    let ((rest, tiers, vetoes), balance) = match envelope::open(SNAPSHOT, bytes) {
+        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_BALANCE.schema => {
+            (envelope::open(WITHOUT_BALANCE, bytes)?, Balance::default())
+        }
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_VETOES.schema => {
             let (rest, tiers) = envelope::open(WITHOUT_VETOES, bytes)?;
-            (rest, tiers, Vetoes::new())
+            ((rest, tiers, Vetoes::new()), Balance::default())
         }
         Err(EnvelopeError::Newer { found, .. }) if found < SNAPSHOT.schema => {
-            (open_without_tiers(bytes)?, Tiers::default(), Vetoes::new())
+            ((open_without_tiers(bytes)?, Tiers::default(), Vetoes::new()), Balance::default())
         }
         opened => opened?,
     };
     let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5, assured, queues) = rest;
     let mut image = Image::default();
     image.tiers = tiers;
+    image.balance = balance;
     image.vetoes = vetoes.into_iter().collect();
     image.store = KeyValues::restore(store);
     image.assured = assured.into_iter().collect();

@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, watch};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use super::ask;
 use super::certificates::Certificates;
+use super::cluster::balancer::BalancerSetup;
 use super::cluster::{PeersSetup, Setup};
 use super::control_core::{self, ControlCore};
 use super::data_dir::DataDir;
@@ -213,7 +214,18 @@ pub fn boot_with(
     };
     let first = &bound[0].advertised;
     let endpoint = |&port| Endpoint { host: first.host.clone(), port };
-    let cluster = Setup { rejoins, ..cluster_setup(config, &opened.identity, storage, peers, shard_count)? };
+    let (images_sender, images) = watch::channel(Arc::new(image.clone()));
+    let gates = shards.gates.clone();
+    let balancer = BalancerSetup {
+        config: config.cluster.balancer.into(),
+        rack_aware: config.cluster.placement.rack_aware,
+        gates: gates.clone(),
+        folder: data_dir.partitions(),
+        images: images.clone(),
+        commands: commands.downgrade(),
+    };
+    let cluster =
+        Setup { rejoins, ..cluster_setup(config, &opened.identity, storage, peers, balancer, shard_count)? };
     let roles = config.cluster.roles;
     let register = RegisterNode {
         node: config.cluster.node_id,
@@ -228,8 +240,6 @@ pub fn boot_with(
         feature_level: image::FeatureLevel::HIGHEST,
         ..RegisterNode::default()
     };
-    let (images_sender, images) = watch::channel(Arc::new(image.clone()));
-    let gates = shards.gates.clone();
     let control = Control::new(
         ControlConfig {
             register,
@@ -316,6 +326,7 @@ fn cluster_setup(
     identity: &Identity,
     storage: raft::Storage,
     peers: Option<PeersSetup>,
+    balancer: BalancerSetup,
     shards: u16,
 ) -> Result<Setup, NodeError> {
     let cluster = &config.cluster;
@@ -354,6 +365,7 @@ fn cluster_setup(
         peers,
         formed,
         rejoins: None,
+        balancer,
         shards,
         seed: u64::from_ne_bytes(entropy()?),
     })

@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 
 use super::bell::Bell;
 use super::certificates::Certificates;
+use super::cluster::balancer::BalancerQuery;
 use super::cluster::{Cluster, ClusterView, Effect, Next, Pin, Setup};
 use super::data_dir::DataDir;
 use super::logins::{Asker, LoginSetup, Logins};
@@ -476,6 +477,7 @@ impl Loop {
             match effect {
                 Effect::Input(input) => self.handle(input)?,
                 Effect::PortClosed(node) => self.core.control.on_refused(clock::now(), node),
+                Effect::Founded(founders) => self.core.control.on_founded(founders),
                 Effect::Keep { cluster, founders } => {
                     let identity = &mut self.core.identity;
                     (identity.cluster_id, identity.founders) = (cluster.to_string(), founders);
@@ -558,7 +560,18 @@ impl Loop {
                 let _ =
                     reply.send((Arc::new(self.core.control.image().clone()), self.core.control.placement()));
             }
+            Command::BalancerStatus { reply } => {
+                if let Some(balancer) = self.cluster.balancer.clone() {
+                    balancer.ask_controller(BalancerQuery::Status, reply);
+                }
+            }
+            Command::Loads { reply } => {
+                if let Some(balancer) = self.cluster.balancer.clone() {
+                    balancer.ask_controller(BalancerQuery::Loads, reply);
+                }
+            }
             Command::SetLimits { config, reply } => {
+                self.cluster.balancer.iter().for_each(|it| it.setup.config.set(config.cluster.balancer));
                 let shards = self.core.shards.links.len();
                 let limit = config.replication_of_shard(1, 0).catch_up_bytes_per_second;
                 for shard in (0..).map(ShardId).take(shards) {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::image::Image;
+use crate::metadata::image::{Capabilities, FeatureLevel, Image};
 use crate::metadata::placement::Placement;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -14,8 +14,11 @@ pub struct Layout {
     pub placement: Placement,
     pub nodes: BTreeMap<NodeId, Node>,
     pub partitions: Vec<Partition>,
-    /// Number of partitions with a replica outside the ISR.
+    /// Number of partitions with a replica outside the ISR, other than one that the balancer is adding.
     pub under_replicated: usize,
+    /// Whether the metadata tells the planner's moves from a person's.
+    #[serde(default)]
+    pub has_pins: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -25,6 +28,8 @@ pub struct Node {
     pub takes_replicas: bool,
     pub replicas: u64,
     pub leaders: u64,
+    #[serde(default)]
+    pub roles: Capabilities,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -38,6 +43,8 @@ pub struct Partition {
     pub in_sync: Vec<NodeId>,
     pub adding: Vec<NodeId>,
     pub removing: Vec<NodeId>,
+    #[serde(default)]
+    pub is_pinned: bool,
 }
 
 impl Layout {
@@ -46,13 +53,27 @@ impl Layout {
     pub fn of(image: &Image, placement: Placement, only_moving: bool) -> Self {
         let nodes = image.nodes.iter().map(|(id, info)| {
             let (is_up, takes_replicas) = (info.is_active(), info.takes_replicas());
-            (*id, Node { rack: info.rack.clone(), is_up, takes_replicas, replicas: 0, leaders: 0 })
+            (
+                *id,
+                Node {
+                    rack: info.rack.clone(),
+                    is_up,
+                    takes_replicas,
+                    replicas: 0,
+                    leaders: 0,
+                    roles: info.capabilities,
+                },
+            )
         });
+        let has_pins = image.feature_level >= FeatureLevel::BALANCE;
         let mut layout =
-            Self { placement, nodes: nodes.collect(), partitions: Vec::new(), under_replicated: 0 };
+            Self { placement, nodes: nodes.collect(), partitions: Vec::new(), under_replicated: 0, has_pins };
         for topic in image.topics() {
             for (partition, state) in (0..).zip(&topic.partitions) {
-                layout.under_replicated += usize::from(state.isr.len() < state.replicas.len());
+                let id = topic.partition_id(PartitionIndex(partition));
+                let is_extra = |node| state.adding.contains(node) && image.balance.is_moving(id);
+                let is_whole = state.replicas.iter().all(|node| state.isr.contains(node) || is_extra(node));
+                layout.under_replicated += usize::from(!is_whole);
                 for id in &state.replicas {
                     if let Some(node) = layout.nodes.get_mut(id) {
                         node.replicas += 1;
@@ -69,6 +90,7 @@ impl Layout {
                         in_sync: state.isr.clone(),
                         adding: state.adding.clone(),
                         removing: state.removing.clone(),
+                        is_pinned: image.balance.pinned.contains(&id),
                     });
                 }
             }

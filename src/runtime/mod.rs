@@ -72,6 +72,8 @@ pub mod swim;
 #[cfg(feature = "node")]
 pub(crate) use self::cluster::NodeClient;
 #[cfg(feature = "metrics")]
+pub(crate) use self::cluster::balancer::BALANCER_SCHEMA;
+#[cfg(feature = "metrics")]
 pub(crate) mod services;
 #[cfg(feature = "node")]
 pub use self::{

@@ -71,7 +71,7 @@ pub enum Command {
         /// Receives the metadata and the placement rules.
         reply: oneshot::Sender<(Arc<Image>, Placement)>,
     },
-    /// Applies the replica catch-up rate limit from a new configuration.
+    /// Applies the replica catch-up rate limit and the balancer's settings from a new configuration.
     SetLimits {
         /// The new configuration.
         config: Box<Config>,
@@ -100,6 +100,12 @@ pub enum Command {
     /// Asks for all offsets of the groups that this node coordinates.
     #[doc(hidden)]
     GroupOffsets { reply: oneshot::Sender<Vec<GroupOffset>> },
+    /// Asks the controller what its balancer does. There is no reply if it does not answer.
+    #[doc(hidden)]
+    BalancerStatus { reply: oneshot::Sender<crate::control::balancing::BalancerStatus> },
+    /// Asks the controller for the sizes and rates of all partitions. There is no reply if it does not answer.
+    #[doc(hidden)]
+    Loads { reply: oneshot::Sender<crate::control::balancing::Loads> },
     /// Reads the cluster's secrets again, and uses them from now on.
     ReloadSecrets {
         /// The settings that say where to read the secrets from.

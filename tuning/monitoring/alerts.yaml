@@ -52,12 +52,14 @@ groups:
           summary: "{{ $value }} partitions refuse producers with acks=all."
           description: "`highwater cluster lag` shows which nodes are behind."
       - alert: HighwaterUnderReplicated
-        expr: sum by (job) (highwater_partitions_under_replicated) > 0
+        expr: >-
+          sum by (job) (highwater_partitions_under_replicated) > 0
+          unless sum by (job) (highwater_partitions_under_replicated) <= max by (job) (highwater_partitions_balancing)
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} partitions have a replica outside the ISR."
-          description: "This is expected during a move. Otherwise `highwater cluster lag` shows which nodes are behind."
+          description: "This is expected during a move of yours. Otherwise `highwater cluster lag` shows which nodes are behind."
       - alert: HighwaterUncleanElection
         expr: max by (job) (increase(highwater_unclean_leader_elections_total[1h])) > 0
         labels: { severity: critical }

@@ -357,7 +357,9 @@ fn names(folder: &Path) -> io::Result<Vec<std::ffi::OsString>> {
 
 fn check_empty(folder: &Path) -> Result<(), Failure> {
     // An empty disk may be mounted for the partitions.
-    let is_mount = |name: &std::ffi::OsString| name == PARTITIONS && names(&folder.join(name)).is_ok_and(|all| all.is_empty());
+    let is_mount = |name: &std::ffi::OsString| {
+        name == PARTITIONS && names(&folder.join(name)).is_ok_and(|all| all.is_empty())
+    };
     if folder.exists() && !names(folder).map_err(file_error(folder))?.iter().all(is_mount) {
         let why = "is not empty, and nothing is overwritten: move it away, or choose another folder";
         return Err(refused(format!("{} {why}", folder.display())));

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 pub use super::balance::{DrainArgs, RebalanceArgs, UndrainArgs};
+pub use super::balancer::BalanceArgs;
 pub use super::rotate::RotateArgs;
 pub use super::upgrade::UpgradeArgs;
 use crate::cli::AdminArgs;
@@ -13,13 +14,13 @@ use crate::cli::values::{host_port, key_and_value};
 /// The subcommands of `highwater cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show the nodes, the voters and the metadata leader
+    /// Show the nodes, the voters, the metadata leader, and what the loss of one node or rack would stop
     Status(AdminArgs),
     /// Wait until all nodes are up and all replicas are in sync; then fail with status 6 if records are set aside
     Wait(AdminArgs),
     /// Make a node join an existing cluster; the node must not be in a cluster yet
     Join(JoinArgs),
-    /// Remove a node from the cluster, and wait until it is removed
+    /// Move a node's replicas and vote to the others, and remove it from the cluster
     Remove(RemoveArgs),
     /// Allow a dead node that lost its disk or its metadata to rejoin with the same id; it keeps the logs that it has
     Replace(ReplaceArgs),
@@ -29,8 +30,10 @@ pub enum ClusterCommand {
     Drain(DrainArgs),
     /// Put a drained node back into service
     Undrain(UndrainArgs),
-    /// Show a plan that evens out replicas and leaders, or carry it out
+    /// Show a plan that evens out bytes, traffic and leaders, or carry it out
     Rebalance(RebalanceArgs),
+    /// Show what the cluster moves by itself and why, or pause that
+    Balance(BalanceArgs),
     /// Show each follower's replication lag, and name the slowest follower
     Lag(AdminArgs),
     /// Show the disk use of each node and each topic
@@ -50,6 +53,7 @@ impl ClusterCommand {
             Self::Drain(args) => &args.admin,
             Self::Undrain(args) => &args.admin,
             Self::Rebalance(args) => &args.admin,
+            Self::Balance(args) => &args.admin,
             Self::Upgrade(args) => &args.admin,
             Self::RotateSecret(args) => &args.admin,
             Self::Join(args) => &args.admin,
@@ -80,6 +84,9 @@ pub struct RemoveArgs {
     /// Remove a dead node together with its replicas. Fails if the node holds the only replica of a partition
     #[arg(long)]
     pub force: bool,
+    /// Let partitions lose a replica if too few nodes are left for all of them
+    #[arg(long, conflicts_with = "force")]
+    pub fewer_replicas: bool,
     /// The node's admin address, the output format and the timeout.
     #[command(flatten)]
     pub admin: AdminArgs,
@@ -193,14 +200,15 @@ Examples:
   highwater cluster status --admin 10.0.0.2:9094 --json
   highwater cluster drain 3
   highwater cluster rebalance --execute
+  highwater cluster balance pause
   highwater cluster upgrade --node 1
   highwater cluster remove 3
   highwater cluster remove 3 --force
   highwater cluster replace 3
   highwater cluster transfer-leader --to 2
 
-A new node needs no command: with the `cluster.seeds` of the others it joins by itself. The id of a node that was removed is
-never taken again. A node that lost its disk is not removed but replaced: it comes back under its id with an empty data
+A new node needs no command: with the `cluster.seeds` of the others it joins by itself. It may have the id of a node that
+was removed. A node that lost its disk is not removed but replaced: it comes back under its id with an empty data
 directory, and gets its replicas anew.
 ";
 

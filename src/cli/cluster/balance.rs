@@ -7,15 +7,14 @@ use clap::Args;
 use highwater_shards::ids::NodeId;
 use serde_json::{Value, json};
 
-use super::status::Status;
 use crate::cli::AdminArgs;
 use crate::cli::cores::{self, Placement};
-use crate::cli::moves::{self, Move, Pace, layout, summary};
-use crate::cli::output::{Table, count, list, print, printable, refused, show};
+use crate::cli::moves::{self, Move, Pace, layout, noting_level, summary};
+use crate::cli::output::{Table, count, list, print, printable, refused, show, size};
+use crate::cli::planning::Planned;
 use crate::cli::progress::{Progress, step};
+use crate::control::balancing::{BalancePlan, Goal, NodeTotals};
 use crate::error::Failure;
-use crate::metadata::image::FeatureLevel;
-use crate::metadata::placement::{Change, MovePlan};
 use crate::runtime::layout::{Layout, Node, Partition};
 
 /// Maximum number of partitions listed in a plan's text output. The JSON output lists all of them.
@@ -65,23 +64,15 @@ impl DrainArgs {
         if leaders > 0 && !others.is_empty() && !others.values().any(|node| node.takes_replicas) {
             return Err(refused("all other nodes are drained or down: undrain or start one of them first"));
         }
+        let goal = Goal::Evacuate { node: id, may_shrink: &|_| false };
         if self.replicas {
             // A plan that is impossible is refused before anything changes.
-            evacuation(&layout(admin)?, id)?;
+            Planned::new(admin, goal)?.complete()?;
         }
-        let (level, needed) = (admin.get::<Status>("/cluster")?.feature_level, FeatureLevel::DRAINING.0);
-        admin.post::<Value>("/cluster/drain", &json!({ "node": id }))?;
-        if level < needed {
-            step(&format!(
-                "the feature level rose from {level} to {needed}, which rules out a downgrade to releases without it"
-            ));
-        }
+        drain(admin, id)?;
         step(&format!("draining node {id}: handing over the lead of {}", count(leaders, "partition")));
         if self.replicas {
-            let layout = layout(admin)?;
-            let moves = evacuation(&layout, id)?;
-            step(&format!("moving {} to other nodes", count(moves.len(), "replica")));
-            self.pace.carry_out(admin, &moves)?;
+            evacuate(admin, id, goal, &self.pace)?;
         }
         self.wait_for_handover(id)?;
         let others = summary(admin)?.nodes;
@@ -122,21 +113,19 @@ impl DrainArgs {
     }
 }
 
-/// Plans the moves that take all replicas off a node.
-fn evacuation(layout: &Layout, id: NodeId) -> Result<Vec<Move<'_>>, Failure> {
-    let (mut nodes, partitions) = moves::site(layout);
-    nodes.retain(|node| node.id != id);
-    let plan = layout.placement.plan(&nodes, &partitions, &Change::Leave(vec![id]));
-    let plan = plan.map_err(|error| refused(error.to_string()))?;
-    if plan.shortfall > 0 {
-        return Err(refused(format!(
-            "no other node can take {} of node {id}: add a node first, or drain without `--replicas`",
-            count(plan.shortfall, "replica")
-        )));
+pub(super) fn drain(admin: &AdminArgs, id: NodeId) -> Result<(), Failure> {
+    noting_level(admin, || admin.post::<Value>("/cluster/drain", &json!({ "node": id }))).map(drop)
+}
+
+/// Takes all replicas off a drained node. Ledgers may arrive later than their topics, and take another round.
+pub(super) fn evacuate(admin: &AdminArgs, id: NodeId, goal: Goal<'_>, pace: &Pace) -> Result<(), Failure> {
+    while node(admin, id)?.replicas > 0 {
+        let planned = Planned::new(admin, goal)?.complete()?;
+        let moves = planned.moves(|partition| partition.replicas.contains(&id));
+        step(&format!("taking {} off node {id}", count(moves.len(), "replica")));
+        pace.carry_out(admin, &moves)?;
     }
-    let mut moves = moves::of_plan(layout, &plan);
-    moves.retain(|(partition, _)| partition.replicas.contains(&id));
-    Ok(moves)
+    Ok(())
 }
 
 impl UndrainArgs {
@@ -169,7 +158,9 @@ fn report(admin: &AdminArgs, id: NodeId, drained: bool, out: &mut dyn Write) -> 
     let text = match (drained, replicas) {
         (true, _) => format!("node {id} is drained: {has}. `highwater cluster undrain {id}` ends this"),
         _ if !is_up => format!("node {id} is no longer drained, but it is down"),
-        (false, 0) => format!("node {id} is in service, and empty. `highwater cluster rebalance` fills it"),
+        (false, 0) => format!(
+            "node {id} is in service, and empty. The balancer or `highwater cluster rebalance` fills it"
+        ),
         (false, _) => format!("node {id} is in service: {has}"),
     };
     let value = json!({"node": id, "drained": drained, "leaders": leaders, "replicas": replicas});
@@ -179,15 +170,13 @@ fn report(admin: &AdminArgs, id: NodeId, drained: bool, out: &mut dyn Write) -> 
 impl RebalanceArgs {
     pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let admin = &self.admin;
-        let layout = layout(admin)?;
-        let (nodes, partitions) = moves::site(&layout);
-        let plan =
-            layout.placement.rebalance(&nodes, &partitions).map_err(|error| refused(error.to_string()))?;
-        let moves = moves::of_plan(&layout, &plan);
+        let planned = Planned::new(admin, Goal::Rebalance)?;
+        let (Planned { layout, plan, obstacles }, moves) = (&planned, planned.moves(|_| true));
         if !admin.json {
-            print(out, &render(&layout, &plan, &moves))?;
+            print(out, &render(layout, plan, &moves))?;
         }
-        let moved: BTreeSet<_> = moves.iter().map(|(partition, _)| partition.id()).collect();
+        obstacles.iter().for_each(|obstacle| step(&format!("warning: {obstacle}")));
+        let moved: BTreeSet<_> = moves.iter().map(|it| it.partition.id()).collect();
         let handovers = |layout: &Layout| {
             layout
                 .partitions
@@ -195,7 +184,7 @@ impl RebalanceArgs {
                 .filter(|p| !moved.contains(&p.id()) && awaits_handover(layout, p))
                 .count()
         };
-        let mut leaderships = handovers(&layout);
+        let mut leaderships = handovers(layout);
         if self.execute {
             self.pace.carry_out(admin, &moves)?;
             moves::prefer(admin, moves::layout(admin)?.partitions.iter());
@@ -214,9 +203,10 @@ impl RebalanceArgs {
         if self.execute {
             cores::carry_out(admin, &core_moves)?;
         }
-        let (changed, copied) = (count(moves.len(), "partition"), count(plan.moves(), "replica"));
+        let copies = plan.moves.iter().flat_map(|it| it.adding()).count();
+        let (changed, copied) = (count(moves.len(), "partition"), count(copies, "replica"));
         let led = format!("{} to the preferred leaders", count(leaderships, "leadership"));
-        let text = match (self.execute, moves.is_empty(), handovers(&layout)) {
+        let text = match (self.execute, moves.is_empty(), handovers(layout)) {
             (_, true, 0) if layout.partitions.iter().any(|p| p.leader != p.replicas.first().copied()) => {
                 "nothing can move now: some preferred leaders are down, drained or catching up".into()
             }
@@ -242,7 +232,8 @@ impl RebalanceArgs {
         };
         let value = json!({
             "core_moves": core_moves,
-            "executed": self.execute, "nodes": plan.nodes, "moves": moves::to_json(&moves), "leaderships": leaderships,
+            "executed": self.execute, "nodes": Value::from_iter(plan.nodes.iter().map(node_to_json)),
+            "moves": moves::to_json(&moves), "leaderships": leaderships,
         });
         show(out, admin.json, &text, &value)
     }
@@ -257,22 +248,44 @@ fn awaits_handover(layout: &Layout, partition: &Partition) -> bool {
     })
 }
 
-fn render(layout: &Layout, plan: &MovePlan, moves: &[Move<'_>]) -> String {
-    let mut table = Table::text(&["NODE", "REPLICAS", "PREFERRED LEADERS", "LEADS NOW", ""]);
-    for node in &plan.nodes {
-        let takes_part = layout.nodes.get(&node.node).is_some_and(|node| node.takes_replicas);
+fn node_to_json((id, [before, after]): &(NodeId, [NodeTotals; 2])) -> Value {
+    json!({
+        "node": id, "replicas_before": before.replicas, "replicas_after": after.replicas,
+        "leaders_before": before.leaders, "leaders_after": after.leaders,
+        "bytes_before": before.bytes, "bytes_after": after.bytes,
+        "bytes_per_second_before": before.bytes_per_second, "bytes_per_second_after": after.bytes_per_second,
+    })
+}
+
+fn render(layout: &Layout, plan: &BalancePlan, moves: &[Move<'_>]) -> String {
+    let mut table =
+        Table::text(&["NODE", "REPLICAS", "PREFERRED LEADERS", "LEADS NOW", "STORED", "WRITTEN/S", ""]);
+    for (id, [before, after]) in &plan.nodes {
         table.row([
-            node.node.to_string(),
-            format!("{} -> {}", node.replicas_before, node.replicas_after),
-            format!("{} -> {}", node.leaders_before, node.leaders_after),
-            layout.nodes.get(&node.node).map_or(0, |node| node.leaders).to_string(),
-            if takes_part { "" } else { "down or drained: left as it is" }.into(),
+            id.to_string(),
+            format!("{} -> {}", before.replicas, after.replicas),
+            format!("{} -> {}", before.leaders, after.leaders),
+            layout.nodes[id].leaders.to_string(),
+            format!("{} -> {}", size(before.bytes), size(after.bytes)),
+            format!("{} -> {}", size(before.bytes_per_second), size(after.bytes_per_second)),
+            if layout.nodes[id].takes_replicas { "" } else { "down or drained: left as it is" }.into(),
         ]);
     }
     let mut text = table.render("");
-    for (partition, to) in moves.iter().take(SHOWN_MAX) {
-        text +=
-            &format!("  {}  {} -> {}\n", printable(&partition.name()), list(&partition.replicas), list(to));
+    if let pinned @ 1.. = layout.partitions.iter().filter(|partition| partition.is_pinned).count() {
+        text += &format!(
+            "the plan leaves out {}; see `highwater partition unpin`\n",
+            count(pinned, "pinned partition")
+        );
+    }
+    for Move { partition, to, reason, .. } in moves.iter().take(SHOWN_MAX) {
+        let why = reason.map_or_else(|| "in progress".into(), |reason| reason.to_string());
+        text += &format!(
+            "  {}  {} -> {}  {why}\n",
+            printable(&partition.name()),
+            list(&partition.replicas),
+            list(to)
+        );
     }
     if moves.len() > SHOWN_MAX {
         text += &format!("  and {} more; `--json` lists all\n", moves.len() - SHOWN_MAX);

@@ -5,9 +5,11 @@
 
 pub(super) mod args;
 mod balance;
+mod balancer;
 mod dev;
 mod lag;
 mod members;
+mod remove;
 mod rotate;
 mod status;
 #[cfg(test)]
@@ -17,15 +19,13 @@ mod wait;
 
 use std::io::Write;
 
-use highwater_shards::ids::NodeId;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::cli::admin::{Admin, Client, LOOK_AGAIN, change, report};
-use crate::cli::output::{count, pretty, print, printable, refused};
-use crate::cli::progress::step;
-use crate::cli::{AdminArgs, ClusterCommand, RemoveArgs, damage, set_aside};
+use crate::cli::admin::{Admin, Client, change, report};
+use crate::cli::output::{count, pretty, print};
+use crate::cli::{AdminArgs, ClusterCommand, damage, set_aside};
 use crate::error::Failure;
-use crate::runtime::damage::Finding;
 use status::Status;
 
 impl ClusterCommand {
@@ -40,6 +40,7 @@ impl ClusterCommand {
             Self::Drain(args) => args.run(out),
             Self::Undrain(args) => args.run(out),
             Self::Rebalance(args) => args.run(out),
+            Self::Balance(args) => args.run(out),
             Self::Upgrade(args) => args.run(out),
             Self::Wait(admin) => wait::run(admin, out),
             Self::RotateSecret(args) => args.run(out),
@@ -49,9 +50,9 @@ impl ClusterCommand {
                 let done = change(node, "/cluster/join", &json!({ "through": args.through }))?;
                 report(out, &args.admin, &done)
             }
-            Self::Remove(args) => remove(node, args, out),
+            Self::Remove(args) => remove::run(node, args, out),
             Self::Replace(args) => {
-                warn_if_needed(node, args.node);
+                remove::warn_if_needed(node, args.node);
                 let done = change(node, "/cluster/replace", &json!({ "node": args.node }))?;
                 report(out, &args.admin, &done)
             }
@@ -68,6 +69,16 @@ fn status(node: &mut dyn Admin, args: &AdminArgs, out: &mut dyn Write) -> Result
     let (mut value, status) = look(node)?;
     let mut text = status.render();
     // The status needs no login, and must show while the cluster is in trouble.
+    if status.leader.is_some() && status.nodes.len() > 1 {
+        if let Some(outages) = if_known::<Vec<_>>(node, "/cluster/outages") {
+            text += &status::render_outages(&outages);
+            value["outages"] = json!(outages);
+        }
+        if let Some(balance) = if_known(node, "/cluster/balance") {
+            text += &balancer::render(&balance);
+            value["balance"] = json!(balance);
+        }
+    }
     if let Ok(Some(survey)) = damage::look_if_known(node) {
         if !survey.replicas.is_empty() {
             text += &format!("\n{}", damage::render(&survey.replicas));
@@ -81,56 +92,12 @@ fn status(node: &mut dyn Admin, args: &AdminArgs, out: &mut dyn Write) -> Result
     print(out, &if args.json { pretty(&value) } else { text })
 }
 
-/// Describes records that node `id` has set aside, or a damaged replica whose repair may need its files.
-fn needs_files_of(node: &mut dyn Admin, id: u32) -> Option<String> {
-    let survey = damage::look_if_known(node).ok()??;
-    if let Some(folder) = survey.set_aside.iter().flat_map(|all| &all.folders).find(|it| it.node.0 == id) {
-        return Some(printable(&folder.summary()));
-    }
-    let needs = |it: &&Finding| it.node.0 != id && it.is_damaged() && it.replicas.contains(&NodeId(id));
-    let summary = survey.replicas.iter().find(needs)?.summary();
-    Some(printable(&format!("{summary}, and node {id} may have the only good copy")))
-}
-
-fn warn_if_needed(node: &mut dyn Admin, id: u32) {
-    if let Some(why) = needs_files_of(node, id) {
-        step(&format!("warning: {why}: keep its data directory"));
-    }
-}
-
 fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
     let answer = node.get("/cluster")?;
     Ok((answer.read()?, answer.read()?))
 }
 
-/// Removes a node from the cluster, and waits until it is gone. The request is repeated meanwhile, because a new
-/// metadata leader would not know of an unfinished removal.
-fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let RemoveArgs { node: id, force, admin } = args;
-    let id = *id;
-    if *force {
-        warn_if_needed(node, id);
-    } else if let Some(why) = needs_files_of(node, id) {
-        return Err(refused(format!(
-            "{why}: remove it once `highwater cluster status` shows no damage and nothing set aside"
-        )));
-    }
-    let body = json!({ "node": id, "force": force });
-    let mut done = change(node, "/cluster/remove", &body)?;
-    while look(node)?.1.is_member(id) {
-        if !node.pause(LOOK_AGAIN) {
-            let why = format!(
-                "node {id} is still in the cluster ({done}); its removal continues, see \
-                 `highwater cluster status`"
-            );
-            return Err(refused(why));
-        }
-        done = match change(node, "/cluster/remove", &body) {
-            Ok(done) => done,
-            // The node was removed after its status was read, and before this request.
-            Err(_) if !look(node)?.1.is_member(id) => break,
-            Err(failure) => return Err(failure),
-        };
-    }
-    report(out, admin, &format!("node {id} is out of the cluster"))
+/// Reads a route that an older release lacks, or that needs a login.
+fn if_known<T: DeserializeOwned>(node: &mut dyn Admin, path: &str) -> Option<T> {
+    node.get(path).ok()?.read().ok()
 }

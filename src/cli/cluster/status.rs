@@ -2,9 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use highwater_shards::ids::NodeId;
 use serde::Deserialize;
 
-use crate::cli::output::{Align, Table, count, or_dash, printable};
+use crate::cli::output::{Align, Table, count, list, or_dash, printable};
+use crate::control::membership::Obstacle;
+use crate::control::outages::Outage;
 
 /// A member is shown as silent once the metadata leader has not heard from it for this many ms.
 const SILENT_MS: u64 = 3_000;
@@ -13,6 +16,8 @@ const SILENT_MS: u64 = 3_000;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Status {
+    /// The node that has answered.
+    pub node: Option<u32>,
     cluster_id: String,
     revision: u64,
     pub feature_level: u16,
@@ -35,6 +40,8 @@ pub(super) struct Node {
     pub host: String,
     pub port: u16,
     rack: Option<String>,
+    #[serde(rename = "voter")]
+    may_vote: bool,
     fenced: bool,
     drained: bool,
     #[serde(rename = "replaced")]
@@ -68,6 +75,20 @@ impl Status {
     /// Returns the id of the first node that is fenced or has not registered as a broker yet.
     pub(super) fn first_down(&self) -> Option<u32> {
         self.ids().find(|id| !self.nodes.iter().any(|node| node.id == *id && !node.fenced))
+    }
+
+    /// Describes why the metadata cannot do without node `id`, if that is plain to see.
+    pub(super) fn needs_vote_of(&self, id: u32) -> Option<String> {
+        self.members.iter().find(|member| member.id == id && member.votes)?;
+        let votes = |node: &Node| self.members.iter().any(|member| member.id == node.id && member.votes);
+        let others = || self.nodes.iter().filter(|node| node.id != id && node.may_vote);
+        let up = others().filter(|node| !node.fenced).count();
+        let down = Vec::from_iter(others().filter(|node| node.fenced && votes(node)).map(|node| node.id));
+        match down.len() {
+            0 => (up == 0).then(|| Obstacle::LastVoter(NodeId(id)).to_string()),
+            _ => (up <= down.len())
+                .then(|| format!("{} (down: {})", Obstacle::NoMajority(NodeId(id)), list(&down))),
+        }
     }
 
     pub(super) fn render(&self) -> String {
@@ -129,4 +150,12 @@ impl Status {
             (Some(_), None) => "up".into(),
         }
     }
+}
+
+pub(super) fn render_outages(outages: &[Outage]) -> String {
+    if outages.is_empty() {
+        return "no single node or rack would stop anything\n".into();
+    }
+    let line = |it: &Outage| printable(&format!("losing {} would stop {}", it.without, it.effect())) + "\n";
+    outages.iter().map(line).collect()
 }

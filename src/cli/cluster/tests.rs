@@ -45,6 +45,9 @@ impl Admin for Script {
                 body: json!(self.damage),
             });
         }
+        if ["/cluster/moving", "/cluster/outages", "/cluster/balance"].contains(&path) {
+            return Ok(Answer { status: 404, body: Value::Null });
+        }
         self.take(path, String::new())
     }
 
@@ -122,7 +125,9 @@ fn damage_is_in_the_status_and_keeps_the_other_replicas_in_the_cluster() {
     let status = [("/cluster", 200, cluster())];
     let text = run(&ClusterCommand::Status(admin(false)), &mut node(&status)).unwrap();
     assert!(text.contains("--all:0    2     offsets 10 to 19  rewriting a segment, 7%\n"), "{text}");
-    let remove = |node| ClusterCommand::Remove(RemoveArgs { node, force: false, admin: admin(false) });
+    let remove = |node| {
+        ClusterCommand::Remove(RemoveArgs { node, force: false, fewer_replicas: false, admin: admin(false) })
+    };
     let failure = run(&remove(3), &mut node(&[])).unwrap_err();
     assert!(failure.message.contains("node 3 may have the only good copy"), "{failure}");
     let asked = [("/cluster/remove", 409, json!({"error": "it was asked"}))];
@@ -163,7 +168,14 @@ fn changes_are_asked_for_again_while_they_may_work_later() {
 
 #[test]
 fn a_removal_is_through_when_the_node_is_gone() {
-    let remove = |node| ClusterCommand::Remove(RemoveArgs { node, force: node == 1, admin: admin(false) });
+    let remove = |node| {
+        ClusterCommand::Remove(RemoveArgs {
+            node,
+            force: node == 1,
+            fewer_replicas: false,
+            admin: admin(false),
+        })
+    };
     let path = "/cluster/remove";
     let begun = json!({"done": "it has lost its vote"});
     let mut gone = cluster();

@@ -1,7 +1,12 @@
 //! The keys of the section `cluster`.
 
 use super::*;
-use crate::config::{Congestion, Transport};
+use crate::config::{BalanceMode, Congestion, Transport};
+
+impl Words for BalanceMode {
+    const ALL: &'static [(&'static str, Self)] =
+        &[("off", Self::Off), ("advise", Self::Advise), ("on", Self::On)];
+}
 
 pub(super) const KEYS: &[Key] = &[
     key!(
@@ -74,6 +79,15 @@ pub(super) const KEYS: &[Key] = &[
         ]
     ),
     key!(
+        "cluster.balance",
+        Or("auto", words::<BalanceMode>()),
+        |c| c.cluster.balancer.mode,
+        [
+            "`on`: the controller evens out the nodes, relieves full disks and replaces the replicas of dead nodes. `advise`:",
+            "it only shows its plan. `auto`: `on` in a new cluster, `advise` in an upgraded one. The same on all nodes.",
+        ]
+    ),
+    key!(
         "cluster.transport",
         words::<Transport>(),
         |c| c.cluster.transport,
@@ -131,7 +145,7 @@ pub(super) const KEYS: &[Key] = &[
         |c| c.cluster.raft.voters,
         [
             "How many nodes vote on metadata, when there are so many; half of them, rounded down, may fail together.",
-            "`auto`: 3 in clusters of up to 4 nodes, 5 in larger ones.",
+            "`auto`: 3 in clusters of up to 4 nodes, 5 in larger ones unless that gives one of three racks a majority.",
         ]
     ),
     key!(
@@ -397,5 +411,42 @@ pub(super) const KEYS: &[Key] = &[
         Flag,
         |c| c.cluster.placement.rack_aware,
         ["Whether the replicas of a partition are spread over racks (cluster.rack), with any strategy.",]
+    ),
+    key!(
+        "cluster.balancer.interval_ms",
+        ms(250, 3_600_000),
+        |c| c.cluster.balancer.interval,
+        ["How often the controller measures the nodes. Traffic is averaged over 360 intervals."]
+    ),
+    key!(
+        "cluster.balancer.dead_after_ms",
+        Or("none", ms(1000, CENTURY_MS)),
+        |c| c.cluster.balancer.dead_after,
+        [
+            "How long a node that is not drained is down before its replicas are made anew elsewhere. `none`: never."
+        ]
+    ),
+    key!(
+        "cluster.balancer.disk_percent_max",
+        count("a number", 20, 100),
+        |c| c.cluster.balancer.disk_percent_max,
+        [
+            "A fuller disk gives up replicas until it is 5 points below this. Disks take them up to 10 points below."
+        ]
+    ),
+    key!(
+        "cluster.balancer.moves_max",
+        count("a number", 1, 64),
+        |c| c.cluster.balancer.moves_max,
+        ["How many replicas a node receives at a time, and how many partitions it sends."]
+    ),
+    key!(
+        "cluster.balancer.bytes_per_second",
+        Or("none", size(64 * KIB, 1024 * GIB, 1)),
+        |c| c.cluster.balancer.bytes_per_second,
+        [
+            "How fast a node receives these replicas: each gets this divided by `moves_max`, plus 1.5 times what is produced",
+            "to it. `none`: as fast as any replica that catches up.",
+        ]
     ),
 ];

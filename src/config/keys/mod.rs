@@ -106,6 +106,7 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ),
     ("cluster.topic_defaults", "What a topic gets when its creator says nothing else."),
     ("cluster.placement", "Where the replicas of new partitions go."),
+    ("cluster.balancer", "How replicas move between nodes with `cluster.balance`; the same on all nodes."),
     ("security", "How nodes prove to each other that they belong together, and how clients are protected."),
     (
         "security.tls",

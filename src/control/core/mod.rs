@@ -140,6 +140,8 @@ pub struct Control {
     refill: Refill,
     /// Whether the metadata may call for the feature level of majorities. The controller clears this if it does not.
     may_await_majorities: bool,
+    /// The nodes with which this one has just founded the cluster, until the metadata says that the cluster is new.
+    founders: Option<Vec<NodeId>>,
     isr_proposals: IsrProposals,
     comparisons: Comparisons,
     /// When this node's partition leadership lease expires; `None` until the first lease is granted.
@@ -289,6 +291,7 @@ impl Control {
             review: Review::default(),
             refill: Refill::default(),
             may_await_majorities: true,
+            founders: None,
             isr_proposals: IsrProposals::default(),
             comparisons: Comparisons::default(),
             lease: None,
@@ -431,6 +434,12 @@ impl Control {
         if self.liveness.on_refused(now, node, &self.image) {
             tracing::warn!("node {node} refuses connections, so its process seems to have ended");
         }
+    }
+
+    /// Notes that these nodes have just founded the cluster, so that its balancer is on by default.
+    #[doc(hidden)]
+    pub fn on_founded(&mut self, founders: Vec<NodeId>) {
+        self.founders = Some(founders);
     }
 
     /// Returns the next output. Drain to `None` after every input.

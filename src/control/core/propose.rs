@@ -24,6 +24,7 @@ use crate::limits::{
 };
 use crate::plan::{Basis, Plan, Step};
 use highwater_metadata::apply::Outcome;
+use highwater_metadata::balance::BalanceChange;
 use highwater_metadata::command::{Command, ConfigChange, ConfigOp, Entry, PRODUCER_ID_BLOCK};
 use highwater_metadata::delta::Delta;
 use highwater_metadata::image::{FeatureLevel, Image};
@@ -68,6 +69,7 @@ enum Own {
     Depart,
     Fence,
     Majorities,
+    Founding,
 }
 
 /// A request that waits for a proposed metadata log entry to commit. The entry holds the request's commands, or the
@@ -263,6 +265,7 @@ impl Control {
             if has_applied && let Some(this) = self.this().filter(|this| this.fenced) {
                 all.push((Own::Unfence, Command::UnfenceNode { node, epoch: this.epoch }));
             }
+            all.extend(self.finish_founding().map(|command| (Own::Founding, command)));
             // If the image has a newer term than this node, the node is about to hear that it was deposed.
             let is_news = self.term > self.image.controller_term;
             if self.leads() && is_news && (registers || self.is_registered) {
@@ -289,6 +292,16 @@ impl Control {
             all.push((Own::ReserveIds, command));
         }
         all
+    }
+
+    /// Returns the command that switches the balancer of a new cluster on, once all founders are known to support it.
+    fn finish_founding(&mut self) -> Option<Command> {
+        let Image { nodes, balance, .. } = &self.image;
+        let is_over =
+            || balance.is_on_by_default || nodes.values().any(|it| it.feature_level < FeatureLevel::BALANCE);
+        self.founders.take_if(|_| is_over());
+        let are_known = self.founders.as_ref()?.iter().all(|founder| nodes.contains_key(founder));
+        are_known.then_some(Command::Balance(BalanceChange::Enable { by_default: true }))
     }
 
     /// Notes whether an entry may have made the feature level of majorities due, so that few entries cause a full scan.
@@ -416,6 +429,9 @@ impl Control {
             part.steps.push((draft.outcomes.len(), step.slots));
             draft.entry.commands.push(step.command);
             draft.outcomes.push(outcome);
+            if let Some(pin) = step.pin {
+                draft.add(pin);
+            }
         }
         true
     }
@@ -492,6 +508,7 @@ impl Control {
             | (Own::Defaults, Outcome::ClusterConfigSet(_))
             | (Own::Listeners, Outcome::NodeConfigSet(_))
             | (Own::Majorities, Outcome::FeatureLevelSet(_))
+            | (Own::Founding, Outcome::Stored(_))
             // The shard learns the result from its next assignment.
             | (Own::HandOver, Outcome::Elected(_))
             // A later pass looks again at partitions that could not be changed.
@@ -558,6 +575,7 @@ impl Control {
                 | Own::TakeControl
                 | Own::Defaults
                 | Own::Majorities
+                | Own::Founding
                 | Own::Stop
                 | Own::Depart => {}
             }

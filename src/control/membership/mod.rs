@@ -236,7 +236,9 @@ impl View {
                 let in_rack = alive.iter().filter(is_beside).count();
                 (in_rack, **id != self.leader, !node.votes, node.silent >= HEARD_WITHIN, **id)
             };
-            let Some((id, _)) = able.iter().filter(|(id, _)| !alive.contains(id)).min_by_key(rank) else { break };
+            let Some((id, _)) = able.iter().filter(|(id, _)| !alive.contains(id)).min_by_key(rank) else {
+                break;
+            };
             alive.push(**id);
         }
         let mut voters: BTreeSet<NodeId> = alive.iter().copied().collect();

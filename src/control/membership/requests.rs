@@ -39,7 +39,7 @@ pub(super) fn removal(view: &View, image: &Image, node: NodeId, force: bool) -> 
         return Err(Unchanged::refused(why));
     }
     if let (_, Outcome::NodeRemoved(Err(refusal))) =
-            image.clone().try_out(&Command::RemoveNode { node, force })
+        image.clone().try_out(&Command::RemoveNode { node, force })
         && refusal.why != Why::UnknownNode
     {
         return Err(Unchanged::refused(refusal.message));
@@ -123,12 +123,7 @@ pub(super) fn replacement(view: &View, facts: Facts<'_>, node: NodeId, loss: &Lo
 }
 
 /// Like [`admit`], but knows the nodes that are being replaced.
-pub(super) fn admission(
-    view: &View,
-    image: &Image,
-    cluster: ClusterId,
-    joining: &Joining,
-) -> Admission {
+pub(super) fn admission(view: &View, image: &Image, cluster: ClusterId, joining: &Joining) -> Admission {
     let Member { node, disk, .. } = joining.member;
     let seat = view.nodes.get(&node).map(|member| member.disk);
     let logs = image.nodes.get(&node).map(|info| info.disk);

@@ -330,7 +330,9 @@ impl Roster {
                 *loss = Some(Loss::Refused(refusal.message));
             }
             (Some(&mut Pending::Removal(node)), Ok(())) => self.let_leave(ticket, node),
-            (Some(Pending::Transfer(_) | Pending::Demotion { .. }), _) => unreachable!("these do not change the metadata"),
+            (Some(Pending::Transfer(_) | Pending::Demotion { .. }), _) => {
+                unreachable!("these do not change the metadata")
+            }
             (Some(_), Err(refusal)) => self.answer(ticket, Err(refusal.into())),
         }
     }

@@ -34,8 +34,13 @@ pub(super) fn topics(plan: &mut Plan, topics: &[NewTopic], basis: &mut Basis<'_>
         let (weight, partitions) = (new.weight(), new.replicas.len());
         room -= partitions;
         site.add(&new.replicas);
+        let (id, is_placed) = (new.id, !topic.assignment.is_empty());
         if weight <= STEP_BYTES_MAX && partitions <= STEP_PARTITIONS_MAX {
             pack.add(plan, slot, new, weight, partitions);
+            if is_placed {
+                pack.finish(plan);
+                plan.pin_last(id, PartitionIndex(0), basis.image);
+            }
             continue;
         }
         pack.finish(plan);
@@ -45,6 +50,9 @@ pub(super) fn topics(plan: &mut Plan, topics: &[NewTopic], basis: &mut Basis<'_>
                 let partitions = replicas.len();
                 let topic = CreateTopic { replicas, ..new };
                 plan.push(Command::CreateStaged { by: basis.node, staged, topic }, vec![slot], partitions);
+                if is_placed {
+                    plan.pin_last(id, PartitionIndex(0), basis.image);
+                }
             }
             Ok(Some(known)) => plan.slots[slot] = Some(Ok(Done::Created(known))),
             Err(refusal) => plan.refuse(slot, refusal),
@@ -141,8 +149,10 @@ impl Site {
         for (node, held) in image.loads() {
             load.put(node, held);
         }
-        let may_return = |node: &&NodeInfo| node.capabilities.replica && !node.drained && node.disk != DiskId::NONE;
-        let mut absent: Vec<_> = all().filter(may_return).filter(|node| !node.is_active()).map(view).collect();
+        let may_return =
+            |node: &&NodeInfo| node.capabilities.replica && !node.drained && node.disk != DiskId::NONE;
+        let mut absent: Vec<_> =
+            all().filter(may_return).filter(|node| !node.is_active()).map(view).collect();
         absent.sort_by_key(|node| load.of(node.id).replicas);
         Self { nodes: nodes.collect(), load, absent }
     }
@@ -152,8 +162,11 @@ impl Site {
     fn candidates(&self, factor: usize) -> Vec<NodeView> {
         let mut nodes = self.nodes.clone();
         while (1..factor).contains(&nodes.len()) {
-            let in_rack = |new: &&NodeView| nodes.iter().filter(|it| it.rack.is_some() && it.rack == new.rack).count();
-            let Some(next) = self.absent.iter().filter(|it| !nodes.contains(it)).min_by_key(in_rack) else { break };
+            let in_rack =
+                |new: &&NodeView| nodes.iter().filter(|it| it.rack.is_some() && it.rack == new.rack).count();
+            let Some(next) = self.absent.iter().filter(|it| !nodes.contains(it)).min_by_key(in_rack) else {
+                break;
+            };
             nodes.push(next.clone());
         }
         nodes
@@ -224,6 +237,7 @@ pub(super) fn partitions(plan: &mut Plan, topics: &[MorePartitions], basis: &Bas
     for (slot, more) in topics.iter().enumerate() {
         let checked =
             once.check(&more.topic, "a topic").and_then(|()| more_partitions(more, room, basis, &site));
+        let is_placed = !more.assignment.is_empty();
         let more = match checked {
             Ok(more) => more,
             Err(refusal) => {
@@ -234,15 +248,20 @@ pub(super) fn partitions(plan: &mut Plan, topics: &[MorePartitions], basis: &Bas
         let (weight, partitions) = (more.weight(), more.replicas.len());
         room -= partitions;
         site.add(&more.replicas);
+        let (id, first) = (more.topic, more.first);
         if weight <= STEP_BYTES_MAX && partitions <= STEP_PARTITIONS_MAX {
             pack.add(plan, slot, more, weight, partitions);
-            continue;
+        } else {
+            pack.finish(plan);
+            let (staged, replicas) = plan.stage(basis.node, more.topic, slot, more.replicas);
+            let partitions = replicas.len();
+            let more = CreatePartitions { replicas, ..more };
+            plan.push(Command::GrowStaged { by: basis.node, staged, more }, vec![slot], partitions);
         }
-        pack.finish(plan);
-        let (staged, replicas) = plan.stage(basis.node, more.topic, slot, more.replicas);
-        let partitions = replicas.len();
-        let more = CreatePartitions { replicas, ..more };
-        plan.push(Command::GrowStaged { by: basis.node, staged, more }, vec![slot], partitions);
+        if is_placed {
+            pack.finish(plan);
+            plan.pin_last(id, first, basis.image);
+        }
     }
     pack.finish(plan);
 }

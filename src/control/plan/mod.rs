@@ -23,6 +23,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 pub(super) use self::create::Site;
 use super::limits::{ITEMS_MAX, REQUEST_TIMEOUT, STEP_BYTES_MAX, STEP_PARTITIONS_MAX};
 use highwater_metadata::apply::Outcome;
+use highwater_metadata::balance::BalanceChange;
 use highwater_metadata::command::{Command, ConfigChange, ConfigOp, SetTopicConfig, Stage, replica_set};
 use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::operation::Report;
@@ -100,6 +101,9 @@ impl Terms {
             }
             Request::Reassign { partitions, timeout } => {
                 (*timeout, false, partitions.len(), |results| Reply::Reassign(results.each(|_| ())))
+            }
+            Request::Balance(changes) => {
+                (REQUEST_TIMEOUT, false, changes.len(), |results| Reply::Reassign(results.each(|_| ())))
             }
             Request::ElectLeaders { partitions, timeout, .. } => {
                 (*timeout, false, partitions.as_ref().map_or(1, Vec::len), |mut results| {
@@ -190,6 +194,8 @@ pub struct Step {
     pub weight: usize,
     /// Number of partitions that the command creates, changes or deletes.
     pub partitions: usize,
+    /// Pins the partitions that the command creates, in the same entry.
+    pub pin: Option<Command>,
 }
 
 #[derive(Debug)]
@@ -231,6 +237,7 @@ impl Plan {
             Request::Security(changes) => security::changes(&mut plan, changes, basis.image),
             Request::Queues(changes) => queues::changes(&mut plan, changes, basis.image),
             Request::Tier(change) => tiers::change(&mut plan, change, basis.image),
+            Request::Balance(changes) => partitions::balance(&mut plan, changes, basis.image),
             Request::Login(_) => {}
             Request::Operation(_) => {
                 plan.refuse(0, Refusal::new(Why::InvalidRequest, "only a running node can answer this"))
@@ -275,7 +282,18 @@ impl Plan {
 
     fn push(&mut self, command: Command, slots: Vec<usize>, partitions: usize) {
         let weight = command.weight();
-        self.steps.push_back(Step { command, slots, weight, partitions });
+        self.steps.push_back(Step { command, slots, weight, partitions, pin: None });
+    }
+
+    /// Pins the partitions of `topic` from `first` on, which the last step creates.
+    fn pin_last(&mut self, topic: TopicId, first: PartitionIndex, image: &Image) {
+        if image.feature_level >= FeatureLevel::BALANCE {
+            let pin =
+                Command::Balance(BalanceChange::Pin { topic, indexes: first.0..u32::MAX, is_pinned: true });
+            let step = self.steps.back_mut().expect("a step creates the partitions");
+            step.weight += pin.weight();
+            step.pin = Some(pin);
+        }
     }
 
     /// Prepends a step that raises the cluster's feature level, if any item of the request needs a higher level.
@@ -286,7 +304,7 @@ impl Plan {
         if let Some((level, slot)) = needed.filter(|&(level, _)| level > image.feature_level) {
             let command = Command::SetFeatureLevel(level);
             let weight = command.weight();
-            self.steps.push_front(Step { command, slots: vec![slot], weight, partitions: 0 });
+            self.steps.push_front(Step { command, slots: vec![slot], weight, partitions: 0, pin: None });
         }
     }
 

@@ -14,7 +14,8 @@ const INDEX_BYTES: usize = 5;
 
 pub(super) fn reassign(plan: &mut Plan, partitions: &[Reassignment], basis: &Basis<'_>) {
     let mut once = Once::new(partitions.iter().map(|wanted| &wanted.partition));
-    let mut pack = Pack::new(Command::Reassign);
+    let pins = basis.image.feature_level >= FeatureLevel::BALANCE;
+    let mut pack = Pack::new(if pins { Command::Place } else { Command::Reassign });
     for (slot, Reassignment { partition, replicas }) in partitions.iter().enumerate() {
         let topic = once.check(partition, "a partition").and_then(|()| known(&partition.topic, basis.image));
         match topic {
@@ -28,6 +29,15 @@ pub(super) fn reassign(plan: &mut Plan, partitions: &[Reassignment], basis: &Bas
         }
     }
     pack.finish(plan);
+}
+
+pub(super) fn balance(plan: &mut Plan, changes: &[BalanceChange], image: &Image) {
+    if let Err(refusal) = check_level(FeatureLevel::BALANCE, "balancing", image) {
+        return plan.give_up(&refusal);
+    }
+    for (slot, change) in changes.iter().enumerate() {
+        plan.push(Command::Balance(change.clone()), vec![slot], 1);
+    }
 }
 
 pub(super) fn elect(plan: &mut Plan, kind: ElectionKind, basis: &Basis<'_>) {

@@ -215,6 +215,7 @@ fn reply(request: Request) -> Reply {
         Request::ChangeNode { .. }
         | Request::SetFeatureLevel { .. }
         | Request::Store(_)
+        | Request::Balance(_)
         | Request::Tier(_) => {
             panic!("Kafka's protocol has nothing that asks for this")
         }

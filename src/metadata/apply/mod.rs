@@ -4,6 +4,7 @@
 //! every node and at every replay. This module therefore never reads the clock, this node's config file or its
 //! partition-to-shard mapping.
 
+mod balance;
 mod handover;
 mod isr;
 mod nodes;
@@ -86,7 +87,7 @@ pub enum Outcome {
     Staged(Result<(), Refusal>),
     /// One result per change of [`Command::ChangeGroups`].
     GroupsChanged(Vec<Result<(), Refusal>>),
-    /// Result of [`Command::Store`], [`Command::Queue`] and [`Command::Tier`].
+    /// Result of [`Command::Store`], [`Command::Queue`], [`Command::Tier`] and [`Command::Balance`].
     Stored(Result<(), Refusal>),
     /// Result of [`Command::Security`], with the ACLs that it deleted.
     Secured(Result<Vec<Acl>, Refusal>),
@@ -104,6 +105,7 @@ impl Image {
         let outcomes = entry.commands.iter().map(|command| self.apply_command(command, &mut delta)).collect();
         // A topic can be created and deleted in one entry: partitions that are gone do not count as changed.
         delta.changed.retain(|&id| self.partition(id).is_some());
+        self.forget_finished_moves(&delta);
         (delta, outcomes)
     }
 
@@ -151,13 +153,11 @@ impl Image {
             Command::UpholdVeto(all) => {
                 Outcome::Elected(all.iter().map(|one| self.uphold_veto(one, delta)).collect())
             }
-            Command::Reassign(topics) => Outcome::Reassigned(
+            Command::Reassign(topics) | Command::Place(topics) => Outcome::Reassigned(
                 topics
                     .iter()
                     .flat_map(|topic| topic.partitions.iter().map(|new| (topic.topic, new)))
-                    .map(|(topic, new)| {
-                        self.reassign(topic, new, delta).map(|()| self.move_ledger(topic, new, delta))
-                    })
+                    .map(|(topic, new)| self.place(topic, new, matches!(command, Command::Place(_)), delta))
                     .collect(),
             ),
             Command::Stage(stage) => Outcome::Staged(self.stage(stage, delta)),
@@ -193,6 +193,7 @@ impl Image {
             Command::Security(change) => Outcome::Secured(self.change_security(change, delta)),
             Command::Queue(change) => Outcome::Stored(self.change_queue(change, delta)),
             Command::Tier(change) => Outcome::Stored(self.change_tiers(change, delta)),
+            Command::Balance(change) => Outcome::Stored(self.change_balance(change, delta)),
             Command::Store(op) => Outcome::Stored(self.use_store(op, delta)),
             Command::ReserveProducerIds { node, count } => {
                 Outcome::ProducerIds(self.reserve_producer_ids(*node, *count))
@@ -344,6 +345,7 @@ impl Image {
         for id in partition_ids(&topic, 0) {
             self.assured.remove(&id);
             self.vetoes.remove(&id);
+            self.balance.pinned.remove(&id);
         }
         self.delete_queues(id, delta);
         self.align_shelf(id);

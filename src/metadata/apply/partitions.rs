@@ -167,7 +167,7 @@ impl Image {
         results
     }
 
-    fn elect_leader(
+    pub(super) fn elect_leader(
         &mut self,
         kind: ElectionKind,
         id: PartitionId,

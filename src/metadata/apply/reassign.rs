@@ -57,6 +57,7 @@ impl Image {
         if let Some(state) = self.settle(id, old, aim, &rules) {
             self.put_state(id, state, delta);
         }
+        delta.cluster |= self.balance.moves.remove(&id).is_some();
         Ok(())
     }
 

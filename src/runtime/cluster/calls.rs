@@ -10,6 +10,7 @@ use bytes::Bytes;
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
+use super::balancer::CALL_BALANCER;
 use super::lease::on_asking;
 use super::orders::CALL_ORDER;
 use super::quorum::{self, CALL_QUORUM};
@@ -70,6 +71,8 @@ impl Cluster {
                     return Ok(on_txn_call(call).into_iter().collect());
                 } else if call.kind == CALL_LEASE {
                     return Ok(on_asking(running, call).map(Effect::Input).into_iter().collect());
+                } else if let (CALL_BALANCER, Some(balancer)) = (call.kind, &self.balancer) {
+                    balancer.clone().on_call(call);
                 } else if let (CALL_QUERY, Some(on_query)) = (call.kind, &self.on_query) {
                     on_query(call);
                 } else {

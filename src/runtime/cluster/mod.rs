@@ -5,6 +5,7 @@
 //! requests to other nodes run in tasks of their own, and their results come back as [`TaskResult`].
 
 mod asking;
+pub(super) mod balancer;
 mod calls;
 mod gossip;
 mod kafka;
@@ -26,6 +27,7 @@ use highwater_shards::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
 
+use self::balancer::{BalancerDriver, BalancerSetup};
 use self::gossip::{Gossip, GossipSetup};
 pub use self::gossip::{GossipView, KeyChange, KeySecret, MemberInfo};
 pub use self::kafka::KafkaRoute;
@@ -35,6 +37,7 @@ use self::members::Members;
 pub use self::orders::Order;
 pub(in crate::runtime) use self::transport::PeersSetup;
 use super::NodeError;
+use crate::control::balancing::BalanceMode;
 use crate::control::forming::wire::JoinAnswer;
 use crate::control::forming::{
     self, CallId, ClusterId, Forming, FormingConfig, Founders, Heard, Member, Output, Standing, Who,
@@ -79,6 +82,7 @@ pub(in crate::runtime) struct Setup {
     pub formed: Option<(ClusterId, Founders)>,
     /// The only cluster that the node may join, because it has partition logs of that cluster.
     pub rejoins: Option<ClusterId>,
+    pub balancer: BalancerSetup,
     pub shards: u16,
     pub seed: u64,
 }
@@ -90,6 +94,8 @@ pub(in crate::runtime) struct Cluster {
     seeds: Vec<Endpoint>,
     voters: Option<u32>,
     peers: Option<Peers>,
+    /// `None` for a standalone node.
+    pub balancer: Option<Rc<BalancerDriver>>,
     calls: Option<mpsc::Receiver<Incoming>>,
     /// Answers [`CALL_QUERY`]. `None` in a build without the admin page.
     on_query: Option<Box<dyn Fn(Incoming)>>,
@@ -239,6 +245,8 @@ pub(in crate::runtime) enum Effect {
     Input(control::Input),
     /// Tell the failure detector that the node's port is closed.
     PortClosed(NodeId),
+    /// Tell the control core that these nodes have just founded a cluster that is to balance itself.
+    Founded(Vec<NodeId>),
     /// Persist the node's cluster identity, then call [`Cluster::start_log`].
     Keep {
         cluster: ClusterId,
@@ -304,6 +312,7 @@ impl Cluster {
             }
         };
         Ok(Self {
+            balancer: handle.clone().map(|peers| BalancerDriver::start(member.node, peers, setup.balancer)),
             member,
             may_vote,
             seeds,
@@ -504,8 +513,13 @@ impl Cluster {
         };
         self.pin.hold()?;
         let (raft, events) = started?;
+        let mut effects = vec![Effect::Input(control::Input::ClusterId(cluster.to_string().into()))];
         // Only founders create the log. Any other node gets it from the log's leader.
         if is_new && founders.get(self.member.node).is_some_and(|founder| founder.disk == self.member.disk) {
+            let mode = self.balancer.as_ref().map(|balancer| balancer.setup.config.get().mode);
+            if matches!(mode, Some(None | Some(BalanceMode::On))) {
+                effects.push(Effect::Founded(founders.members().iter().map(|member| member.node).collect()));
+            }
             let members = founders.members().iter().map(|member| (member.node, calls::raft_member(member)));
             match raft.initialize(&members.collect()).await {
                 Ok(()) | Err(AdminError::Initialized) => {}
@@ -528,7 +542,7 @@ impl Cluster {
         let running = Running { raft, events, incarnation, cluster, founders, members, tick, gossip, leases };
         self.state = State::Running(Box::new(running));
         self.announce();
-        Ok(vec![Effect::Input(control::Input::ClusterId(cluster.to_string().into()))])
+        Ok(effects)
     }
 
     /// Proposes an entry for the metadata log. Panics if Raft has not started on this node. That cannot happen in

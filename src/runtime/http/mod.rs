@@ -6,6 +6,7 @@
 //! connections and the size of headers are limited, and connections time out. Only the mutating routes read request
 //! bodies.
 
+mod balance;
 #[cfg(feature = "remote")]
 mod bucket;
 mod cluster;
@@ -187,11 +188,16 @@ async fn answer(
     if request.method() != Method::GET && request.method() != Method::HEAD {
         return not_allowed("GET, HEAD", "only GET is answered here\n");
     }
-    if matches!(path, "/cluster/layout" | "/cluster/moving" | "/cluster/damage" | "/cluster/cores") {
+    if matches!(path, "/cluster/layout" | "/cluster/moving" | "/cluster/damage" | "/cluster/cores")
+        || balance::is_route(path)
+    {
         if request.extensions().get::<guard::Superuser>().is_none()
             && let Err((status, why)) = page::check_host(&page.hosts, request.headers())
         {
             return cluster::refused(status, &why);
+        }
+        if balance::is_route(path) {
+            return operations::respond(balance::look(path, commands).await);
         }
         if path == "/cluster/cores" {
             return operations::respond(Ok(page.placement().await));
@@ -343,6 +349,7 @@ fn cluster(snapshot: &Snapshot) -> String {
             || members.is_none_or(|members| members.contains_key(&node.id))
     };
     let summary = serde_json::json!({
+        "node": snapshot.raft.as_ref().map(|(status, _)| status.node),
         "forming": snapshot.forming,
         "members": members.unwrap_or_default(),
         "cluster_id": &*image.cluster_id,

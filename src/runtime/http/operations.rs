@@ -6,6 +6,9 @@
 //! | `GET /cluster/layout`, `/cluster/moving` | | lists nodes and partitions; the latter lists only moving partitions |
 //! | `/cluster/drain`, `/cluster/undrain` | `{"node": 3}` | marks the node as drained, or clears the mark |
 //! | `/partitions/reassign` | `[{"topic": "t", "partition": 0, "replicas": [1]}]` | starts moves; `null` cancels |
+//! | `/partitions/rebalance` | the same, each with the planner's `reason` | starts moves, and pins nothing |
+//! | `/partitions/pin`, `/partitions/unpin` | `[{"topic": "t", "partition": 0}]` | keeps the balancer off them, or not |
+//! | `/cluster/balance/pause`, `/cluster/balance/resume` | `{}` | stops the balancer, or lets it go on |
 //! | `/partitions/elect`, `/partitions/elect-unclean` | `[{"topic": "t", "partition": 0}]` | elects leaders |
 //! | `/nodes/order` | `{"node": 3, "order": "reload"}` | passes a command to the program that runs that node |
 //! | `/metadata/backup` | `{}` | answers `{"base64": ...}` with a snapshot of the metadata |
@@ -23,6 +26,9 @@ use tokio::sync::mpsc;
 
 use super::{Answer, cluster, typed};
 use crate::control::membership::change::Unchanged;
+use crate::metadata::apply::REPLICAS_MAX;
+use crate::metadata::balance::{BalanceChange, Move, Reason};
+use crate::metadata::image::{FeatureLevel, Image};
 use crate::metadata::request::{
     ElectionKind, NodeChange, PartitionRef, Reassignment, Refusal, Reply, Request, Why,
 };
@@ -37,6 +43,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) enum Operation {
     Node(NodeChange),
     Reassign,
+    Rebalance,
+    Pin(bool),
+    Pause(bool),
     Elect(ElectionKind),
     Order,
     Backup,
@@ -55,6 +64,7 @@ struct PartitionBody {
     topic: String,
     partition: PartitionIndex,
     replicas: Option<Vec<NodeId>>,
+    reason: Option<Reason>,
 }
 
 #[derive(Deserialize)]
@@ -76,6 +86,11 @@ impl Operation {
             "/cluster/drain" => Self::Node(NodeChange::Drain),
             "/cluster/undrain" => Self::Node(NodeChange::Undrain),
             "/partitions/reassign" => Self::Reassign,
+            "/partitions/rebalance" => Self::Rebalance,
+            "/partitions/pin" => Self::Pin(true),
+            "/partitions/unpin" => Self::Pin(false),
+            "/cluster/balance/pause" => Self::Pause(true),
+            "/cluster/balance/resume" => Self::Pause(false),
             "/partitions/elect" => Self::Elect(ElectionKind::Preferred),
             "/partitions/elect-unclean" => Self::Elect(ElectionKind::Unclean),
             "/nodes/order" => Self::Order,
@@ -88,13 +103,38 @@ impl Operation {
     pub fn body_bytes_max(self) -> usize {
         match self {
             Self::Restore => 64 << 20,
-            Self::Reassign | Self::Elect(_) => 512 << 10,
-            Self::Node(_) | Self::Order | Self::Backup => cluster::BODY_BYTES_MAX,
+            Self::Reassign | Self::Rebalance | Self::Pin(_) | Self::Elect(_) => 512 << 10,
+            Self::Node(_) | Self::Pause(_) | Self::Order | Self::Backup => cluster::BODY_BYTES_MAX,
         }
     }
 
     pub async fn answer(self, body: &[u8], commands: &mpsc::Sender<Command>) -> Answer {
         respond(self.carry_out(body, commands).await)
+    }
+
+    fn balance_changes(self, body: &[u8], image: &Image) -> Result<Vec<BalanceChange>, Unchanged> {
+        let one = |PartitionBody { topic: name, partition: index, replicas, reason }| {
+            let topic = image.topic(&name).filter(|topic| topic.partition(index).is_some());
+            let topic =
+                topic.ok_or_else(|| Unchanged::refused(format!("there is no partition {name}:{index}")))?;
+            if let Self::Pin(is_pinned) = self {
+                return Ok(BalanceChange::Pin { topic: topic.id, indexes: index.0..index.0 + 1, is_pinned });
+            }
+            let fields = replicas.filter(|replicas| replicas.len() <= REPLICAS_MAX).zip(reason);
+            let (replicas, reason) =
+                fields.ok_or_else(|| invalid("a move needs valid `replicas` and a `reason`"))?;
+            let nodes = Vec::from_iter(replicas.iter().map(|node| node.0));
+            tracing::info!("an operator moves {name}:{index} to nodes {nodes:?}: {reason}");
+            Ok(BalanceChange::Move(topic.partition_id(index), Move::new(replicas, reason)))
+        };
+        match self {
+            // There is nothing to undo, which is no reason to raise the feature level.
+            Self::Pause(false) | Self::Pin(false) if image.feature_level < FeatureLevel::BALANCE => {
+                Ok(Vec::new())
+            }
+            Self::Pause(is_paused) => Ok(vec![BalanceChange::Pause(is_paused)]),
+            _ => read::<Vec<_>>(body)?.into_iter().map(one).collect(),
+        }
     }
 
     async fn carry_out(self, body: &[u8], commands: &mpsc::Sender<Command>) -> Result<String, Unchanged> {
@@ -103,6 +143,11 @@ impl Operation {
                 Request::ChangeNode { node: read::<NodeBody>(body)?.node, change, timeout: TIMEOUT }
             }
             Self::Reassign => Request::Reassign { partitions: partitions(body)?, timeout: TIMEOUT },
+            Self::Rebalance | Self::Pin(_) | Self::Pause(_) => {
+                let (image, _) =
+                    ask(commands, |reply| Command::Metadata { reply }).await.ok_or_else(stopping)?;
+                Request::Balance(self.balance_changes(body, &image)?)
+            }
             Self::Elect(kind) => {
                 let partitions = Some(partitions(body)?.into_iter().map(|it| it.partition).collect());
                 Request::ElectLeaders { kind, partitions, timeout: TIMEOUT }
@@ -158,7 +203,9 @@ pub(super) async fn layout(only_moving: bool, commands: &mpsc::Sender<Command>) 
 }
 
 /// Runs `work` on another thread, so that large metadata does not stall the control core.
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Unchanged> {
+pub(super) async fn aside<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Unchanged> {
     tokio::task::spawn_blocking(work).await.map_err(|_| stopping())
 }
 
@@ -190,6 +237,6 @@ fn invalid(error: impl std::fmt::Display) -> Unchanged {
     Unchanged::refused(format!("invalid request body: {error}"))
 }
 
-fn stopping() -> Unchanged {
+pub(super) fn stopping() -> Unchanged {
     Unchanged::not_now("the node is stopping")
 }

@@ -125,13 +125,24 @@ const CONTROL: [Family<ControlStats>; 21] = [
     }),
 ];
 
-const IMAGE: [Family<Image>; 8] = [
+const IMAGE: [Family<Image>; 10] = [
     gauge("metadata_revision", "The last applied entry of the metadata log.", |i| i.revision.0),
     gauge("nodes", "Nodes of the cluster.", |i| i.nodes.len() as u64),
     gauge("nodes_fenced", "Nodes that are starting, or are taken for dead.", |i| {
         i.nodes.values().filter(|node| node.fenced).count() as u64
     }),
     gauge("partitions_without_leader", "Partitions that nobody leads.", |i| i.leaderless_count() as u64),
+    gauge(
+        "partitions_balancing",
+        "Partitions that the planner moves, and whose old replicas are all in sync.",
+        |i| {
+            let moving = i.balance.moves.keys().filter_map(|id| i.partition(*id));
+            moving
+                .filter(|it| it.replicas.iter().all(|node| it.isr.contains(node) || it.adding.contains(node)))
+                .count() as u64
+        },
+    ),
+    gauge("balancing_paused", "1 after `highwater cluster balance pause`.", |i| i.balance.is_paused.into()),
     gauge("users", "Users that have a password.", |i| i.security.users.len() as u64),
     gauge("acls", "ACLs of the cluster.", |i| i.security.acls.len() as u64),
     gauge("topics", "Topics of the cluster.", |i| i.topic_count() as u64),

@@ -11,6 +11,7 @@ use super::problems::io_backend::of_fallback;
 use super::problems::{Addresses, Facts, Node, Problem, State};
 use super::query::{CoreFigures, NodeFigures, Query};
 use super::{Answers, Page, off_core};
+use crate::control::outages::outages;
 use crate::metadata::image::{DiskId, Image, NodeInfo};
 use crate::net::CallError;
 use crate::runtime::damage::Survey;
@@ -83,7 +84,11 @@ fn render(
         addresses,
     };
     let (health, mut problems) = facts.diagnose(bucket);
+    let voters = nodes.iter().filter(|node| node.voter).map(|node| node.id).collect();
+    let outages = outages(image, &voters);
+    problems.extend(facts.of_racks(&outages));
     problems.extend(fallback);
+    let outages = outages.iter().map(|it| json!({"without": it.without.to_string(), "stops": it.effect()}));
     for figures in nodes.iter_mut().flat_map(|node| &mut node.figures).filter(|_| is_brief) {
         (figures.cores, figures.streams) = (vec![summed(&figures.cores)], Vec::new());
     }
@@ -100,6 +105,7 @@ fn render(
             "comparing": survey.total(|node| node.comparing),
         },
         "problems": problems,
+        "outages": Vec::from_iter(outages),
         "nodes": nodes,
         "flags": addresses,
     });

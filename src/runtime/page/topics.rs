@@ -33,7 +33,7 @@ impl Health {
             health.moving += usize::from(state.is_reassigned());
             if state.leader.is_none() {
                 health.offline += 1;
-            } else if state.isr.len() < isr_min.min(state.replicas.len()) {
+            } else if state.isr.len() < isr_min.min(replication_factor(state)) {
                 health.under_min_isr += 1;
             } else if state.isr.len() < replication_factor(state) {
                 health.under_replicated += 1;
@@ -166,7 +166,10 @@ impl Page {
         let (total, ids) = select(topics, skip, PartitionState::is_reassigned).await;
         let replicas = self.ask_all(&image, Query::Replicas(ids.clone())).await.replicas();
         let moves = ids.into_iter().filter_map(|id| reassignment(&image, &replicas, id));
-        json!({ "total": total, "moves": Value::from_iter(moves) }).to_string()
+        let balancer = self.local.command(|reply| crate::runtime::Command::BalancerStatus { reply }).await;
+        let summary = balancer.as_ref().map(|status| status.summary());
+        json!({ "total": total, "moves": Value::from_iter(moves), "balancer": balancer, "summary": summary })
+            .to_string()
     }
 }
 
@@ -233,6 +236,7 @@ fn reassignment(image: &Image, replicas: &Replicas, id: PartitionId) -> Option<V
         "replicas": state.replicas,
         "adding": state.adding,
         "removing": state.removing,
+        "reason": image.balance.moves.get(&id).map(|moving| moving.reason.to_string()),
         "progress": progress,
         "seconds_left": seconds_left,
         "size_bytes": leader.map(|leader| leader.state.size_bytes),

@@ -124,8 +124,16 @@ impl World {
         for node in (1..=3 + u32::try_from(seed % 4).unwrap()).map(NodeId) {
             let disk = world.empty_disk();
             let (has_joined, is_empty, is_welcome) = (true, false, false);
-            let host =
-                Host { disk, logs: disk, has_joined, is_empty, is_new: false, incarnation: 0, roster: None, is_welcome };
+            let host = Host {
+                disk,
+                logs: disk,
+                has_joined,
+                is_empty,
+                is_new: false,
+                incarnation: 0,
+                roster: None,
+                is_welcome,
+            };
             world.hosts.insert(node, host);
             world.log.found(node, disk, node.0 <= 3);
             world.start(node);

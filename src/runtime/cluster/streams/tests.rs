@@ -15,7 +15,7 @@ use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
 use highwater_shards::shard::{Input, Machine, Output, PeerInput};
 use highwater_shards::time::Instant;
 
-use super::super::{ClusterEvent, Next, PeersSetup, Pin, Setup};
+use super::super::{BalancerSetup, ClusterEvent, Next, PeersSetup, Pin, Setup};
 use super::*;
 use crate::config::{Config, Secret};
 use crate::control::forming::Member;
@@ -104,6 +104,14 @@ impl Node {
             peers: Some(peers),
             formed: None,
             rejoins: None,
+            balancer: BalancerSetup {
+                config: Default::default(),
+                rack_aware: true,
+                gates: Vec::new(),
+                folder: root.join("partitions"),
+                images: tokio::sync::watch::channel(Arc::default()).1,
+                commands: tokio::sync::mpsc::channel(1).0.downgrade(),
+            },
             shards: SHARDS,
             seed: u64::from(id),
         };

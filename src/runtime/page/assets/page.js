@@ -269,9 +269,11 @@ function nodes() {
     ] : [
       byAdmin(`Before maintenance, let others lead in place of node ${id}`, `cluster drain ${id}`),
       byAdmin('Afterwards, let it lead again', `cluster undrain ${id}`),
-      byAdmin('Move its replicas away too', `cluster drain ${id} --replicas`),
-      byAdmin('Remove it for good', `cluster remove ${id}`),
+      byAdmin('Move its replicas away and remove it', `cluster remove ${id}`),
     ]),
+    h('h2', 'What one failure would stop'),
+    table(state.cluster.outages, [column('Without', row => row.without), column('Stops', row => row.stops, '.prose')],
+      { isShort: true, none: 'No single node or rack would stop anything.' }),
   ];
 }
 
@@ -549,15 +551,22 @@ function handoffTable(handoffs) {
 
 const withHandoffs = async data => Object.assign(...(await Promise.all([data, api('handoffs')])));
 
-function moves({ moves, total, handoffs }) {
-  const without = (move, others) => move.replicas.filter(node => !others.includes(node)).map(node => h('span.chip', node));
+function moves({ moves, total, handoffs, balancer, summary }) {
+  const chips = nodes => nodes.map(node => h('span.chip', node));
+  const without = (move, others) => move.replicas.filter(node => !others.includes(node));
+  const columns = [
+    column('Partition', move => link(partitionName(move), { view: 'topic', name: move.topic }), '.long'),
+    column('From', move => chips(move.from ?? without(move, move.adding))),
+    column('To', move => chips(move.to ?? without(move, move.removing))),
+    column('Reason', move => move.reason ?? 'an operator asked', '.prose'),
+    minor('Size', move => move.size_bytes, bytes),
+  ];
+  const list = (title, rows) => rows?.length > 0 && [h('h2', title), table(rows, columns, { isShort: true })];
   return [
     heading('Moves', 'New replicas copy the log and join the ISR. Only then are the old ones dropped.'),
+    balancer && h('.card', [summary, ...balancer.notes].map(text => h('p', `${text[0].toUpperCase()}${text.slice(1)}.`))),
     table(moves, [
-      column('Partition', move => link(partitionName(move), { view: 'topic', name: move.topic }), '.long'),
-      column('From', move => without(move, move.adding)),
-      column('To', move => without(move, move.removing)),
-      minor('Size', move => move.size_bytes, bytes),
+      ...columns,
       minor('Copying', move => move.bytes_in, rate),
       minor('Time left', move => move.seconds_left, seconds),
       column('Progress', move => meter(move.progress, percent(move.progress)), '.number'),
@@ -566,7 +575,10 @@ function moves({ moves, total, handoffs }) {
       byAdmin('Show a plan that evens out the nodes', 'cluster rebalance'),
       moves.length ? byAdmin('Cancel a move', 'partition cancel', partitionName(moves[0]))
         : byAdmin('Move one partition', 'partition move TOPIC:0 --to 1,2,3'),
+      balancer?.mode === 'on' && byAdmin('Pause or resume balancing', `cluster balance ${balancer.is_paused ? 'resume' : 'pause'}`),
     ]),
+    list('Planned', balancer?.next),
+    list('Latest moves between nodes', balancer?.latest),
     handoffTable(handoffs),
   ];
 }

@@ -13,6 +13,7 @@ use serde::Serialize;
 use super::query::{CoreFigures, NodeFigures};
 use super::topics::Health;
 use crate::config::{AdminAccess, Config};
+use crate::control::outages::{Domain, Outage};
 use crate::metadata::image::{Image, PartitionState, Topic};
 use crate::runtime::damage::Survey;
 use crate::text::command;
@@ -151,6 +152,7 @@ impl Facts<'_> {
         if problems.is_empty() {
             problems.extend(self.of_balance().filter(|_| health.moving == 0));
         }
+        problems.extend(self.of_pause());
         problems.sort_by_key(|problem| problem.severity);
         (health, problems)
     }
@@ -343,6 +345,28 @@ impl Facts<'_> {
             under_replicated: total(|health| health.under_replicated),
             moving: total(|health| health.moving),
         }
+    }
+
+    /// Returns a notice if the cluster has several racks and depends on one of them.
+    pub fn of_racks(&self, outages: &[Outage]) -> Option<Problem> {
+        let worst = outages.iter().find(|it| it.stops_all && matches!(it.without, Domain::Rack(_)))?;
+        let title = format!("Without {}, the voters have no majority", worst.without);
+        let detail = "Its loss would stop every partition. Voters spread by themselves once nodes that may vote run in three racks.";
+        Some(
+            Problem::new(Notice, title, detail)
+                .remedy("See what each node and rack would stop", self.by_admin("cluster status")),
+        )
+    }
+
+    fn of_pause(&self) -> Option<Problem> {
+        self.image.balance.is_paused.then(|| {
+            Problem::new(
+                Notice,
+                "Balancing is paused",
+                "No replica leaves a dead node or a full disk by itself.",
+            )
+            .remedy("Let it go on", self.by_admin("cluster balance resume"))
+        })
     }
 
     fn of_balance(&self) -> Option<Problem> {

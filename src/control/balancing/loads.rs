@@ -1,0 +1,124 @@
+//! Turns the nodes' counters into sizes and rates that stay the same under a steady load. This module is pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use highwater_metadata::image::Image;
+use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId};
+use highwater_shards::time::Instant;
+use serde::{Deserialize, Serialize};
+
+use super::BalancerConfig;
+
+/// Traffic is averaged over this many intervals.
+const AVERAGE_INTERVALS: u32 = 360;
+/// Traffic alone moves nothing until it has been measured for this many intervals.
+const WARM_INTERVALS: u32 = 30;
+/// Retention deletes whole segments, which have this size by default. A log that shrinks by less, and by less than
+/// half, is expected to grow back.
+const SEGMENT_BYTES: u64 = 1 << 30;
+
+/// What a node tells the controller. It is sent between nodes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LoadReport {
+    /// The size and the free bytes of the partitions' file system.
+    pub disk: Option<(u64, u64)>,
+    /// Each partition that the node leads, with the size of its log and a counter of the bytes appended.
+    pub led: Vec<(PartitionId, u64, u64)>,
+    pub damaged: Vec<PartitionId>,
+}
+
+/// What the planner knows beside the metadata. With the default, it evens out numbers only.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Loads {
+    pub(super) partitions: BTreeMap<PartitionId, PartitionLoad>,
+    pub(super) disks: BTreeMap<NodeId, (u64, u64)>,
+    pub(super) disk_percent_max: u32,
+    pub(super) damaged: BTreeSet<PartitionId>,
+    pub(super) knows_traffic: bool,
+    /// The nodes that are up and have not reported.
+    pub missing: Vec<NodeId>,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct PartitionLoad {
+    pub bytes: u64,
+    pub bytes_per_second: f64,
+}
+
+impl Loads {
+    /// Whether the node's disk has to be relieved.
+    pub(super) fn is_full(&self, node: NodeId) -> bool {
+        let free_min = |bytes: u64| bytes / 100 * u64::from(100 - self.disk_percent_max);
+        self.disks.get(&node).is_some_and(|&(bytes, free)| free < free_min(bytes))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct LoadMeter {
+    pub loads: Loads,
+    counters: BTreeMap<PartitionId, Counter>,
+    since: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Counter {
+    /// Counters of different leaderships cannot be compared.
+    leader_epoch: LeaderEpoch,
+    at: Instant,
+    written: u64,
+    /// The time that the average covers. A new partition counts as idle before, so that its first burst weighs little.
+    span: Duration,
+    latest_bytes_per_second: f64,
+}
+
+impl LoadMeter {
+    pub fn handle_reports(
+        &mut self,
+        now: Instant,
+        image: &Image,
+        config: &BalancerConfig,
+        reports: &BTreeMap<NodeId, LoadReport>,
+    ) {
+        let (loads, age) = (&mut self.loads, now.since(*self.since.get_or_insert(now)));
+        loads.knows_traffic = age >= config.interval * WARM_INTERVALS;
+        loads.disk_percent_max = config.disk_percent_max;
+        loads.missing =
+            image.nodes.keys().copied().filter(|id| image.serves(*id) && !reports.contains_key(id)).collect();
+        loads.damaged = reports.values().flat_map(|report| &report.damaged).copied().collect();
+        loads.disks.retain(|node, _| loads.missing.contains(node));
+        loads.partitions.retain(|id, _| image.partition(*id).is_some());
+        self.counters.retain(|id, _| loads.partitions.contains_key(id));
+        for (&node, report) in reports {
+            loads.disks.extend(report.disk.filter(|(bytes, _)| *bytes > 0).map(|disk| (node, disk)));
+            for &(id, size, written) in &report.led {
+                let Some(state) = image.partition(id).filter(|state| state.leader == Some(node)) else {
+                    continue;
+                };
+                let (load, leader_epoch) = (loads.partitions.entry(id).or_default(), state.leader_epoch);
+                if !(size..=size.saturating_add(size.min(SEGMENT_BYTES))).contains(&load.bytes) {
+                    load.bytes = size;
+                }
+                let first =
+                    Counter { leader_epoch, at: now, written, span: age, latest_bytes_per_second: 0.0 };
+                let counter = self.counters.entry(id).or_insert(first);
+                let passed = now.since(counter.at);
+                if counter.leader_epoch == leader_epoch && counter.written <= written && !passed.is_zero() {
+                    let latest = (written - counter.written) as f64 / passed.as_secs_f64();
+                    counter.span = counter.span.min(config.interval * AVERAGE_INTERVALS) + passed;
+                    counter.latest_bytes_per_second = latest;
+                    load.bytes_per_second +=
+                        (latest - load.bytes_per_second) * passed.div_duration_f64(counter.span);
+                }
+                (counter.leader_epoch, counter.at, counter.written) = (leader_epoch, now, written);
+            }
+        }
+    }
+
+    /// Returns the partition's traffic between the last two reports.
+    pub fn latest_bytes_per_second(&self, id: PartitionId) -> u64 {
+        self.counters.get(&id).map_or(0, |counter| counter.latest_bytes_per_second as u64)
+    }
+}

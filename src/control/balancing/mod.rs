@@ -1,0 +1,391 @@
+//! Balancing between nodes: the [`plan`], and the state machine that carries it out on the controller.
+//!
+//! This module is pure. It stores nothing but the moves in the metadata, so a new controller measures and plans anew.
+//! A move is a reassignment: the old replica leaves only when the new one is in sync.
+
+mod absences;
+mod config;
+mod loads;
+mod model;
+mod planner;
+mod search;
+mod shares;
+mod status;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use highwater_metadata::balance::{BalanceChange, Move, Reason};
+use highwater_metadata::image::{FeatureLevel, Image, PartitionState};
+use highwater_metadata::request::Refusal;
+use highwater_shards::ids::{NodeId, PartitionId};
+use highwater_shards::time::Instant;
+
+use self::absences::Absences;
+pub use self::config::{BalanceMode, BalancerConfig};
+use self::loads::LoadMeter;
+pub use self::loads::{LoadReport, Loads};
+use self::model::{is_whole, target};
+pub use self::planner::{BalancePlan, Blocker, Goal, NodeTotals, PlannedMove, plan};
+pub use self::status::{BalancerStatus, ShownMove};
+
+/// Unless it is urgent, a plan is carried out once there has been something to do for this many intervals. So nodes
+/// that join one after the other get one plan.
+const CONFIRM_INTERVALS: u32 = 2;
+/// A plan is carried out as it is for this many intervals, unless nodes change. Half a plan can look uneven in new ways.
+const PLAN_INTERVALS: u32 = 60;
+/// A move is cancelled once its destination has been down for this many intervals.
+const CANCEL_INTERVALS: u32 = 6;
+/// How far into the plan the next moves are looked for.
+const LOOKAHEAD_MAX: usize = 1000;
+/// Maximum length of each list of moves in the status.
+const SHOWN_MAX: usize = 20;
+
+/// A few times a second, the driver of every node calls [`Self::poll_survey`], and then [`Self::poll_changes`].
+#[derive(Debug)]
+pub struct NodeBalancer {
+    me: NodeId,
+    config: BalancerConfig,
+    rack_aware: bool,
+    absences: Absences,
+    meter: LoadMeter,
+    survey_at: Instant,
+    /// What the plan was made for.
+    premises: Premises,
+    /// The moves of the plan that have not begun.
+    queue: VecDeque<PlannedMove>,
+    /// Since when every plan has had moves.
+    uneven_since: Option<Instant>,
+    /// When the plan was made, if it is being carried out.
+    approved_at: Option<Instant>,
+    /// Whether moves were made since the cluster was last found even.
+    is_settling: bool,
+    notes: Vec<String>,
+    /// What to log for each change that awaits its result.
+    proposed: Vec<Option<ShownMove>>,
+    latest: VecDeque<ShownMove>,
+}
+
+#[derive(PartialEq, Eq, Debug, Default)]
+struct Premises {
+    term: u64,
+    may_act: bool,
+    open: Vec<NodeId>,
+    dead: BTreeSet<NodeId>,
+    full: Vec<NodeId>,
+    has_operator_moves: bool,
+}
+
+impl NodeBalancer {
+    pub fn new(me: NodeId, config: BalancerConfig, rack_aware: bool) -> Self {
+        Self {
+            me,
+            config,
+            rack_aware,
+            absences: Absences::default(),
+            meter: LoadMeter::default(),
+            survey_at: Instant::ZERO,
+            premises: Premises::default(),
+            queue: VecDeque::new(),
+            uneven_since: None,
+            approved_at: None,
+            is_settling: false,
+            notes: Vec::new(),
+            proposed: Vec::new(),
+            latest: VecDeque::new(),
+        }
+    }
+
+    pub fn configure(&mut self, config: BalancerConfig) {
+        if std::mem::replace(&mut self.config, config) != config {
+            self.drop_plan();
+        }
+    }
+
+    /// Returns whether the driver has to collect the nodes' reports now, for [`Self::handle_reports`].
+    pub fn poll_survey(&mut self, now: Instant, image: &Image) -> bool {
+        self.check_premises(now, image);
+        let has_work = image.controller == Some(self.me) && image.nodes.len() > 1;
+        has_work && self.mode(image) != BalanceMode::Off && self.survey_at <= now
+    }
+
+    /// Takes the reports of the nodes that have answered, and plans. This takes long in a large cluster.
+    pub fn handle_reports(&mut self, now: Instant, image: &Image, reports: &BTreeMap<NodeId, LoadReport>) {
+        let interval = self.config.interval;
+        self.meter.handle_reports(now, image, &self.config, reports);
+        self.check_premises(now, image);
+        self.survey_at = now + interval;
+        let is_under_way =
+            !self.queue.is_empty() && self.approved_at.is_some_and(|at| now < at + interval * PLAN_INTERVALS);
+        if is_under_way || self.mode(image) == BalanceMode::Off {
+            return;
+        }
+        let mut notes = self.reasons_to_wait(now, image);
+        let evens = notes.is_empty();
+        let goal = Goal::Maintain { dead: &self.premises.dead, evens, settles: self.is_settling };
+        let plan = match self.absences.is_cut {
+            true => BalancePlan::default(),
+            false => plan(image, &self.meter.loads, self.rack_aware, goal),
+        };
+        for obstacle in plan.obstacles(image) {
+            if !self.notes.contains(&obstacle) {
+                tracing::warn!("balancing: {obstacle}");
+            }
+            notes.push(obstacle);
+        }
+        (self.notes, self.queue) = (notes, plan.moves.into());
+        self.uneven_since = self.queue.front().map(|_| self.uneven_since.unwrap_or(now));
+        let is_urgent = self.queue.front().is_some_and(|first| first.reason.is_urgent());
+        let is_confirmed = self.uneven_since.is_some_and(|since| since + interval * CONFIRM_INTERVALS <= now);
+        self.approved_at = (self.premises.may_act && (is_urgent || is_confirmed)).then_some(now);
+        let has_settled = self.queue.is_empty() && evens && image.balance.moves.is_empty();
+        self.is_settling = self.approved_at.is_some() || self.is_settling && !has_settled;
+    }
+
+    /// Returns the changes to propose. If there are any, [`Self::handle_results`] has to be called next, with an image
+    /// that shows them from then on.
+    pub fn poll_changes(&mut self, now: Instant, image: &Image) -> Vec<BalanceChange> {
+        self.check_premises(now, image);
+        self.proposed.clear();
+        if image.controller != Some(self.me) {
+            return Vec::new();
+        }
+        if image.feature_level < FeatureLevel::BALANCE {
+            let enables = self.mode(image) == BalanceMode::On && outdated(image).is_none();
+            return Vec::from_iter(enables.then_some(BalanceChange::Enable { by_default: false }));
+        }
+        let mut changes = self.review_moves(now, image);
+        if self.approved_at.is_some() {
+            for planned in self.take_next_moves(image) {
+                self.proposed.push(ShownMove::of(&planned, image));
+                changes.push(self.change(planned.partition, planned.to, planned.reason, image));
+            }
+        }
+        changes
+    }
+
+    /// Logs the moves that have begun. One that was refused is left to the next plan.
+    pub fn handle_results(&mut self, results: &[Result<(), Refusal>]) {
+        for shown in self
+            .proposed
+            .drain(..)
+            .zip(results)
+            .filter_map(|(shown, result)| shown.filter(|_| result.is_ok()))
+        {
+            let [from, to] =
+                [&shown.from, &shown.to].map(|nodes| Vec::from_iter(nodes.iter().map(|id| id.0)));
+            tracing::info!(
+                "moving {}:{} from nodes {from:?} to {to:?}: {}",
+                shown.topic,
+                shown.partition,
+                shown.reason
+            );
+            self.latest.push_front(shown);
+        }
+        self.latest.truncate(SHOWN_MAX);
+    }
+
+    pub fn loads(&self) -> &Loads {
+        &self.meter.loads
+    }
+
+    pub fn status(&self, image: &Image) -> BalancerStatus {
+        BalancerStatus {
+            mode: self.mode(image),
+            is_paused: image.balance.is_paused,
+            notes: self.notes.clone(),
+            pinned: image.balance.pinned.len(),
+            moving: image.balance.moves.len(),
+            planned: self.queue.len(),
+            next: self.queue.iter().take(SHOWN_MAX).filter_map(|it| ShownMove::of(it, image)).collect(),
+            latest: self.latest.iter().cloned().collect(),
+        }
+    }
+
+    fn mode(&self, image: &Image) -> BalanceMode {
+        self.config.mode.unwrap_or(if image.balance.is_on_by_default {
+            BalanceMode::On
+        } else {
+            BalanceMode::Advise
+        })
+    }
+
+    /// Drops a plan that was made for other circumstances.
+    fn check_premises(&mut self, now: Instant, image: &Image) {
+        self.absences.update(now, image);
+        if image.controller != Some(self.me) {
+            self.meter = LoadMeter::default();
+        }
+        let dead = self
+            .absences
+            .down(now)
+            .filter(|(_, down)| self.config.dead_after.is_some_and(|after| *down >= after));
+        let premises = Premises {
+            term: image.controller_term,
+            may_act: self.mode(image) == BalanceMode::On
+                && image.feature_level >= FeatureLevel::BALANCE
+                && !image.balance.is_paused,
+            open: image.nodes.values().filter(|node| node.takes_replicas()).map(|node| node.id).collect(),
+            dead: dead.map(|(id, _)| id).collect(),
+            full: image.nodes.keys().copied().filter(|id| self.meter.loads.is_full(*id)).collect(),
+            has_operator_moves: image.balance.moves.values().any(|it| it.automatic.is_none()),
+        };
+        if premises != self.premises {
+            self.premises = premises;
+            self.drop_plan();
+        }
+    }
+
+    fn drop_plan(&mut self) {
+        self.queue.clear();
+        self.notes.clear();
+        (self.survey_at, self.uneven_since, self.approved_at) = (Instant::ZERO, None, None);
+    }
+
+    /// Returns why nothing should be evened out now.
+    fn reasons_to_wait(&self, now: Instant, image: &Image) -> Vec<String> {
+        if self.absences.is_cut {
+            return vec![
+                "half of the nodes are down, which may be a cut network: nothing moves until more are back"
+                    .into(),
+            ];
+        }
+        if let Some(node) = outdated(image) {
+            return vec![format!("node {node} runs an older release: balancing begins once it is upgraded")];
+        }
+        let away = self.absences.down(now).filter(|(id, _)| !self.premises.dead.contains(id));
+        let away = away.map(|(id, down)| match self.config.dead_after {
+            Some(after) => format!(
+                "node {id} is down: its replicas are made anew in {} s",
+                after.saturating_sub(down).as_secs()
+            ),
+            None => format!("node {id} is down: start, drain or remove it"),
+        });
+        let silent = self.meter.loads.missing.iter().map(|id| format!("node {id} has not reported its load"));
+        let moving =
+            image.topics().flat_map(|topic| &topic.partitions).filter(|state| state.is_reassigned()).count();
+        let has_others = self.premises.has_operator_moves || moving > image.balance.moves.len();
+        away.chain(silent).chain(has_others.then(|| "other moves have to finish first".into())).collect()
+    }
+
+    fn change(&self, id: PartitionId, replicas: Vec<NodeId>, reason: Reason, image: &Image) -> BalanceChange {
+        let mut new = Move::new(replicas, reason);
+        new.automatic =
+            Some((image.controller_term, image.partition(id).expect("it was just seen").partition_epoch));
+        new.bytes_per_second = self.rate_of(id);
+        BalanceChange::Move(id, new)
+    }
+
+    /// Returns the limit of a move. It lies well above the partition's traffic, or the copy would never catch up.
+    fn rate_of(&self, id: PartitionId) -> Option<u64> {
+        let share = self.config.bytes_per_second? / u64::from(self.config.moves_max);
+        Some(share + self.meter.latest_bytes_per_second(id) * 3 / 2)
+    }
+
+    /// Cancels the moves that cannot or must not go on, and corrects the limits of the others.
+    fn review_moves(&mut self, now: Instant, image: &Image) -> Vec<BalanceChange> {
+        let mut changes = Vec::new();
+        for (id, moving, state) in own_moves(image) {
+            let (rate, wanted) = (moving.bytes_per_second.unwrap_or(0), self.rate_of(id).unwrap_or(0));
+            if let Some(why) = self.reason_to_cancel(now, image, id, state) {
+                let (from, to) = (target(state).collect(), fallback(state));
+                let back = PlannedMove { partition: id, from, to, reason: Reason::Cancelled, bytes: 0 };
+                let reason = format!("{}, because {why}", back.reason);
+                self.proposed.push(ShownMove::of(&back, image).map(|shown| ShownMove { reason, ..shown }));
+                changes.push(self.change(id, back.to, back.reason, image));
+            } else if self.premises.may_act && rate.abs_diff(wanted) > rate / 4 {
+                self.proposed.push(None);
+                changes.push(self.change(id, target(state).collect(), moving.reason, image));
+            }
+        }
+        changes
+    }
+
+    fn reason_to_cancel(
+        &self,
+        now: Instant,
+        image: &Image,
+        id: PartitionId,
+        state: &PartitionState,
+    ) -> Option<String> {
+        let is_lost = |node: NodeId| {
+            let patience = self.config.interval * CANCEL_INTERVALS;
+            self.absences.down(now).any(|(id, down)| id == node && down >= patience)
+        };
+        let is_pinned =
+            image.balance.pinned.contains(&id) && !image.balance.moves[&id].reason.overrides_pin();
+        state.adding.iter().filter(|node| !state.isr.contains(node)).find_map(|&node| match node {
+            _ if !self.premises.may_act => Some("balancing was stopped".into()),
+            _ if is_pinned => Some("the partition was pinned".into()),
+            _ if self.meter.loads.damaged.contains(&id) => Some("a replica is damaged".into()),
+            _ if is_lost(node) || image.is_drained(node) => Some(format!("node {node} is down or drained")),
+            _ => self.premises.full.contains(&node).then(|| Reason::DiskFull(node).to_string()),
+        })
+    }
+
+    /// Takes the moves off the plan for which their nodes have room now, and drops those that are out of date.
+    fn take_next_moves(&mut self, image: &Image) -> Vec<PlannedMove> {
+        let mut busy: BTreeMap<End, u32> = BTreeMap::new();
+        for end in own_moves(image).flat_map(|(.., state)| ends(state, state.adding.iter().copied())) {
+            *busy.entry(end).or_default() += 1;
+        }
+        let (mut next, mut waiting) = (Vec::new(), Vec::new());
+        for planned in self.queue.drain(..self.queue.len().min(LOOKAHEAD_MAX)) {
+            let is_ready = |state: &&PartitionState| match planned.reason {
+                _ if state.replicas != planned.from
+                    || self.meter.loads.damaged.contains(&planned.partition) =>
+                {
+                    false
+                }
+                Reason::Dead(_) => state.leader.is_some() && !state.is_reassigned(),
+                _ => is_whole(state),
+            };
+            let Some(state) = image.partition(planned.partition).filter(is_ready) else { continue };
+            assert_eq!(planned.to.len(), planned.from.len(), "the balancer keeps the replication factor");
+            if ends(state, planned.adding())
+                .all(|end| busy.get(&end).is_none_or(|moves| *moves < self.config.moves_max))
+            {
+                ends(state, planned.adding()).for_each(|end| *busy.entry(end).or_default() += 1);
+                next.push(planned);
+            } else {
+                waiting.push(planned);
+            }
+        }
+        waiting.into_iter().rev().for_each(|planned| self.queue.push_front(planned));
+        next
+    }
+}
+
+/// A node's part in a move.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    Sender(NodeId),
+    Receiver(NodeId),
+}
+
+fn ends(state: &PartitionState, adding: impl Iterator<Item = NodeId>) -> impl Iterator<Item = End> {
+    adding.map(End::Receiver).chain(state.leader.map(End::Sender))
+}
+
+/// Returns the balancer's moves in progress. One without a leader copies nothing, and is left as it is.
+fn own_moves(image: &Image) -> impl Iterator<Item = (PartitionId, &Move, &PartitionState)> {
+    let own = image.balance.moves.iter().filter(|(_, moving)| moving.automatic.is_some());
+    own.filter_map(|(id, moving)| {
+        Some((*id, moving, image.partition(*id).filter(|state| state.leader.is_some())?))
+    })
+}
+
+/// Returns the replicas that a cancelled move leaves: the old ones, but a new one that is in sync before one that is not.
+fn fallback(state: &PartitionState) -> Vec<NodeId> {
+    let mut replicas = state.replicas.clone();
+    replicas.sort_by_key(|node| {
+        (!state.isr.contains(node), state.adding.contains(node), state.leader != Some(*node))
+    });
+    replicas.truncate(state.replicas.len() - state.adding.len());
+    replicas
+}
+
+fn outdated(image: &Image) -> Option<NodeId> {
+    image.nodes.values().find(|node| node.feature_level < FeatureLevel::BALANCE).map(|node| node.id)
+}

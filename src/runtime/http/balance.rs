@@ -1,0 +1,40 @@
+//! The routes that show how the nodes are balanced. Those that change it are in `operations`.
+//!
+//! | route | answer |
+//! |---|---|
+//! | `/cluster/balance` | the state and the plan of the controller's balancer, or `null` if there is none that answers |
+//! | `/cluster/loads` | `{"base64": ...}` with the sizes and rates for a plan, or `null` likewise |
+//! | `/cluster/outages` | what the loss of each node or rack would stop |
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::json;
+use tokio::sync::mpsc;
+
+use super::operations::{aside, stopping};
+use crate::control::membership::change::Unchanged;
+use crate::control::outages::outages;
+use crate::net::body::seal;
+use crate::runtime::{BALANCER_SCHEMA, Command, ask};
+
+pub(super) fn is_route(path: &str) -> bool {
+    matches!(path, "/cluster/balance" | "/cluster/loads" | "/cluster/outages")
+}
+
+pub(super) async fn look(path: &str, commands: &mpsc::Sender<Command>) -> Result<String, Unchanged> {
+    match path {
+        "/cluster/balance" => {
+            Ok(json!(ask(commands, |reply| Command::BalancerStatus { reply }).await).to_string())
+        }
+        "/cluster/loads" => {
+            let loads = ask(commands, |reply| Command::Loads { reply }).await;
+            let encode = |loads| json!({"base64": BASE64_STANDARD.encode(seal(BALANCER_SCHEMA, &loads))});
+            aside(move || json!(loads.map(encode)).to_string()).await
+        }
+        _ => {
+            let snapshot = ask(commands, |reply| Command::Snapshot { reply }).await.ok_or_else(stopping)?;
+            let voters = snapshot.raft.map(|(status, _)| status.voters).unwrap_or_default();
+            aside(move || json!(outages(&snapshot.image, &voters)).to_string()).await
+        }
+    }
+}
