@@ -62,3 +62,10 @@ tests:
           - { labels: '{alertname="HighwaterGroupFallingBehind"}', value: 1 }
           - { labels: '{alertname="HighwaterCertificateExpiring"}', value: 1 }
           - { labels: '{alertname="HighwaterCertificateNotReloaded"}', value: 1 }
+  # The balancer's new replicas raise no alert.
+  - interval: 1m
+    input_series:
+      - { series: 'highwater_partitions_under_replicated{job="c",instance="n"}', values: 2x60 }
+      - { series: 'highwater_partitions_balancing{job="c",instance="n"}', values: 2x60 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 60m, exp_samples: [] }

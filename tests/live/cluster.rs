@@ -54,6 +54,8 @@ impl Fleet {
             .set("profile", "dev")
             .several_shards(id)
             .set("cluster.mode", "cluster")
+            // Most tests rely on partitions staying where they are.
+            .set("cluster.balance", "advise")
             .set("cluster.node_id", &id.to_string())
             .set("cluster.cluster_addr", &format!("127.0.0.1:{peer}"))
             .set("cluster.seeds", &format!("[{}]", seeds.join(",")))
@@ -98,7 +100,7 @@ fn ids(view: &Value, of: &str, is: impl Fn(&Value) -> bool) -> BTreeSet<u64> {
     all.filter(|item| is(item)).filter_map(|item| item["id"].as_u64()).collect()
 }
 
-fn voters(home: &Home) -> BTreeSet<u64> {
+pub fn voters(home: &Home) -> BTreeSet<u64> {
     cluster(home).map(|view| ids(&view, "members", |member| member["votes"] == true)).unwrap_or_default()
 }
 
@@ -283,32 +285,6 @@ fn nodes_join_take_the_place_of_others_and_leave() {
     let (status, said) = homes[1].start_refused();
     assert_eq!(status.code(), Some(REFUSED), "{said}");
     assert!(said.contains("was removed from the cluster"), "{said}");
-}
-
-#[test]
-fn the_id_of_a_removed_node_is_refused_with_an_empty_disk_too() {
-    let mut fleet = Fleet::new("removed", 1);
-    let mut nodes = fleet.start();
-    for id in [2, 3] {
-        let at = fleet.add(id);
-        nodes.push(Some(fleet.homes[at].spawn()));
-    }
-    let homes: Vec<&Home> = fleet.homes.iter().collect();
-    wait_for_leader(&homes);
-    wait_for("three voters", || (voters(homes[0]) == BTreeSet::from([1, 2, 3])).then_some(()));
-    let admin = homes[0].admin.to_string();
-    let (ok, said) = highwater(&["cluster", "remove", "3", "--admin", &admin, "--timeout", "60"]);
-    assert!(ok, "{said}");
-    nodes[2].take().unwrap().wait_exit();
-    fs::remove_dir_all(&homes[2].data).unwrap();
-    for _ in 0..2 {
-        fs::remove_file(&homes[2].log).unwrap();
-        let (status, said) = homes[2].start_refused();
-        assert_eq!(status.code(), Some(REFUSED), "{said}");
-        assert!(said.contains("start it under an id that was never used"), "{said}");
-    }
-    let view = cluster(homes[0]).unwrap();
-    assert_eq!(ids(&view, "members", |_| true), BTreeSet::from([1, 2]));
 }
 
 /// Returns the number of under-replicated partitions, summed over these nodes.

@@ -12,6 +12,7 @@
 #![expect(clippy::unwrap_used, reason = "a test: a failed call is a failed test")]
 
 mod bad_input;
+mod balance;
 mod bucket;
 mod bulk;
 mod capture;

@@ -11,8 +11,8 @@
 #   survived: WORLD.           the world finds nothing, because another safeguard holds
 #   world with PATCH: WORLD.   the world finds it when the bug of the other patch is on too
 #
-# The log, the Raft group, `aimed` and `survivors` get 1,000 seeds, transactions and forgetting get 500, and every other world
-# gets 2,000. `survivors` is `aimed` with --allow-loss.
+# The log, the Raft group, `aimed` and `survivors` get 1,000 seeds, transactions and forgetting get 500, balancing gets 200, and every
+# other world gets 2,000. `survivors` is `aimed` with --allow-loss.
 #
 # The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them.
 # The worlds `services`, `queues` and `tier` are the simulations of those crates.
@@ -57,6 +57,7 @@ simulate() {
         forgetting) node=cluster first=34359738368 count=500 ;;
         quorum) node=cluster first=68719476736 ;;
         aimed) node=cluster first=274877906944 count=1000 ;;
+        balancing) node=cluster first=17592186044416 count=200 ;;
         survivors) node=cluster first=274877906944 count=1000 loss=--allow-loss ;;
     esac
     [ $# -gt 1 ] || count=100

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use highwater_shards::mail::Durability;
+use highwater_sim::cluster::balancing::BALANCING_SEEDS;
 use highwater_sim::cluster::config::{
     self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, QUORUM_FROM, TRANSACTIONS_FROM,
 };
@@ -164,10 +165,19 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
     let with_deletions = FORGETTING_FROM..FORGETTING_FROM + share_of(6);
     let by_quorum = QUORUM_FROM..QUORUM_FROM + share_of(40);
     let aimed = AIMED_FROM..AIMED_FROM + share_of(12);
-    for seed in
-        [without_groups, with_groups, with_transactions, with_damage, with_deletions, by_quorum, aimed]
-            .into_iter()
-            .flatten()
+    let balancing = BALANCING_SEEDS.start..BALANCING_SEEDS.start + share_of(6);
+    for seed in [
+        without_groups,
+        with_groups,
+        with_transactions,
+        with_damage,
+        with_deletions,
+        by_quorum,
+        aimed,
+        balancing,
+    ]
+    .into_iter()
+    .flatten()
     {
         let outcome = cluster::run(seed, false);
         assert_eq!(outcome.violation, None, "seed {seed}");

@@ -116,6 +116,8 @@ pub struct Config {
     pub allows_loss: bool,
     /// A node that supports only the feature levels before majorities, until it restarts.
     pub outdated: Option<usize>,
+    /// How nodes come and go, in a cluster that balances itself.
+    pub balancing: Option<crate::cluster::balancing::Balancing>,
 }
 
 /// The two kinds of damage that a cluster promises to repair.
@@ -214,6 +216,7 @@ impl Config {
             absences: false,
             allows_loss: false,
             outdated: None,
+            balancing: None,
         }
     }
 

@@ -43,6 +43,8 @@ PATIENT = {
     "cluster.raft.election_timeout_ms": 800,
     "cluster.swim.ping_interval_ms": 250,
     "cluster.swim.ping_timeout_ms": 150,
+    # Most tests rely on partitions staying where they are.
+    "cluster.balance": "advise",
 }
 COMPACTED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 0.01}
 
@@ -73,7 +75,7 @@ class Fleet:
         peers = [f"{host}:{port}" for host, port in zip(hosts, free_ports(count))] if count > 1 else []
         # An older binary, on which the tests are seen to fail, is not given keys that it would refuse.
         known = subprocess.run([binary, "config", "show-default"], capture_output=True, text=True, check=True).stdout
-        settings = {key: value for key, value in (PATIENT | settings).items() if key.split(".")[-1] in known}
+        settings = {key: value for key, value in (PATIENT | settings).items() if key.split(".")[-1] + ":" in known}
         for n, host in enumerate(hosts, 1):
             own = settings | {"cores.shard_count": 2 + n % 2}
             if self.backends:

@@ -30,7 +30,7 @@ impl Site {
             let config = format!(
                 "profile: dev\n{cores}\
                  cluster: {{mode: {mode}, node_id: {id}, client_addr: '{client}', cluster_addr: '{peer}', \
-                 seeds: {seeds:?}, raft: {{election_timeout_ms: 1500}}}}\n\
+                 seeds: {seeds:?}, balance: advise, raft: {{election_timeout_ms: 1500}}}}\n\
                  security: {{cluster_secret_file: secret{id}}}\n\
                  storage: {{data_dir: data{id}, journal_file_bytes: 5MiB}}\n\
                  admin: {{addr: '{admin}', access: open}}\n"

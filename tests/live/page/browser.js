@@ -127,7 +127,7 @@ const checks = {
 
   async 'nodes, cores, times and streams show the traffic'() {
     for (const [key, name, pattern] of [
-      ['4', 'nodes', /Node 1 up .* Node 2 up .* Node 3 up/],
+      ['4', 'nodes', /Node 1 up .* Node 2 up .* Node 3 up .* What one failure would stop .*node 1 reads and writes of/],
       ['6', 'cores', /Node 3 Core 0 \d+% busy .*orders \d.* turns: p99\.9 (up to|over) .* Core 1/],
       ['7', 'time', /is the slowest step .* Flush on the leader .*(Replication to node \d .*){2}High watermark [1-9]/],
       ['8', 'streams', /Node 3 core \d Node 2 core \d in sync \d+ [1-9]\S* \w+\/s \d+% [1-9]/],
@@ -160,7 +160,7 @@ const checks = {
 
   async 'a command can be copied, and a move shows its progress'() {
     await press('5');
-    await shows(/No partition is moving/);
+    await shows(/Balancing only advises.* No partition is moving/);
     await look('no-moves');
     await Promise.all([shows(/Copied/), activate('highwater cluster rebalance')]);
     assert.match(await page.evaluate(() => navigator.clipboard.readText()), /^highwater cluster rebalance --admin/);

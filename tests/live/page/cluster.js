@@ -58,6 +58,7 @@ class Cluster {
         'cluster.mode': 'cluster', 'cluster.node_id': node.id, 'cluster.rack': `rack-${'abc'[node.id - 1]}`,
         'cluster.client_addr': node.kafka, 'cluster.cluster_addr': node.peers, 'cluster.seeds': this.nodes.map(seed => seed.peers),
         'cluster.replication.catch_up_bytes_per_second': '1MiB', 'cluster.raft.election_timeout_ms': 2000,
+        'cluster.balance': 'advise',
       };
       const flags = Object.entries(keys).map(([key, value]) => `--set=${key}=${value}`);
       node.process = spawn(this.binary, flags, { env, stdio: ['ignore', 'ignore', 'inherit'] });

@@ -8,6 +8,7 @@
 pub mod acked;
 pub mod agreement;
 pub mod answered;
+pub mod balance;
 pub mod committed;
 pub mod content;
 pub mod deletions;

@@ -34,6 +34,9 @@ pub const AIMED_FROM: u64 = 1 << 38;
 pub fn of_seed(seed: u64, swarm: bool) -> Config {
     let all = Features::OF_CLUSTER;
     let features = if swarm { all.swarm(&mut Rng::new(seed, "cluster features", 0)) } else { all };
+    if super::balancing::BALANCING_SEEDS.contains(&seed) {
+        return super::balancing::of_seed(seed, features);
+    }
     let is_wide = (WIDE_FROM..AIMED_FROM).contains(&seed);
     let drawn = if is_wide { seed - WIDE_FROM } else { seed };
     let (mut config, mut r) = (with(drawn, features), Rng::new(seed, "handoffs", 0));
@@ -162,6 +165,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         absences: false,
         allows_loss: false,
         outdated: None,
+        balancing: None,
     };
     let config = if quorum { with_quorum(config, r) } else { config };
     let config = if (groups || transactions) && !r.chance(100) { with_few_records(config) } else { config };

@@ -8,6 +8,7 @@
 //! - [`transactions`] simulates transactional clients
 //! - [`judge`] checks client responses and replica contents against the invariants
 
+pub mod balancing;
 pub mod config;
 pub mod controls;
 pub mod groups;

@@ -21,6 +21,7 @@ use crate::checkers::{Violation, broken};
 #[derive(Debug)]
 pub struct Host {
     pub id: NodeId,
+    pub rack: Option<String>,
     /// Number of the node's incarnation, which grows with each start.
     pub life: u32,
     /// The node's control plane; `None` while the node is down.
@@ -78,6 +79,7 @@ impl Host {
     pub fn new(id: NodeId) -> Self {
         Self {
             id,
+            rack: None,
             life: 0,
             control: None,
             ready: false,
@@ -109,6 +111,7 @@ impl Host {
             incarnation: Incarnation(u64::from(self.life)),
             disk: DiskId(u128::from(self.id.0) + 100),
             client: Endpoint { host: format!("node-{}", self.id), port: 9092 },
+            rack: self.rack.clone(),
             clean_stop: self.clean,
             feature_level: settings.feature_level,
             ..RegisterNode::default()

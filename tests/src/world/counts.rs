@@ -69,6 +69,7 @@ counts! {
     deletions,
     /// Replicas that moved to another shard of their node.
     handoffs,
+    moves_of_the_balancer,
     streams_at_the_end,
     replicas_on_the_fullest_shard,
     replicas_on_the_emptiest_shard,

@@ -359,6 +359,10 @@ impl<B: Builder> World<B> {
         if self.net.node(node).up || self.absence.as_ref().is_some_and(|absence| absence.node == node) {
             return Ok(());
         }
+        if let Some(left) = self.config.balancing.as_ref().and_then(|run| run.absence_left(node, self.now)) {
+            self.after(left, Event::Restart(node));
+            return Ok(());
+        }
         let standing = self.net.node_mut(node);
         standing.up = true;
         standing.life += 1;

@@ -4,6 +4,7 @@
 //! time. The simulation delays the delivery of entries and drops some proposals. It elects a new leader when the
 //! current leader cannot reach a majority. It also delivers leases, and gossip about nodes that died or joined.
 
+mod balancers;
 mod handoffs;
 mod leader;
 mod operator;
@@ -23,6 +24,7 @@ use highwater_shards::mail::{Assignment, FromControl, Op, ToControl};
 use highwater_shards::marks;
 use highwater_shards::time::Instant;
 
+use self::balancers::{Balancers, OF_BALANCER};
 use self::handoffs::Handoffs;
 use self::leader::is_reached;
 use super::config::Config;
@@ -67,6 +69,7 @@ pub struct Planes {
     stops_before_registration: u64,
     handovers: u64,
     handoffs: Handoffs,
+    balancers: Balancers,
     groups: Groups,
     transactions: Workload,
 }
@@ -92,6 +95,8 @@ pub enum Event {
     Create,
     /// An operator moves a replica to another shard of its node.
     Handoff,
+    /// The balancers take a step.
+    Balance,
     /// A proposal reaches the leader of the metadata log.
     Arrive {
         origin: Origin,
@@ -174,6 +179,7 @@ impl Planes {
             Output::KeepWithArrivals { id, changes, arrivals } => {
                 keep(node, life, host::Event::Keep(id, changes, arrivals), cx);
             }
+            Output::LocalReply { id: OF_BALANCER, reply } => self.balancers.on_reply(node, &reply),
             Output::Moved { result, .. } => self.on_moved(node, &result, cx),
             Output::AskForLease { asking, asked, .. } => {
                 if cx.net.is_open(node, cx.net.controller()) {
@@ -367,6 +373,7 @@ impl Plane<SimWire> for Planes {
             stops_before_registration: 0,
             handovers: 0,
             handoffs: Handoffs::default(),
+            balancers: Balancers::default(),
             groups: Groups::default(),
             transactions: Workload::default(),
         }
@@ -398,6 +405,7 @@ impl Plane<SimWire> for Planes {
                 FeatureLevel::TIERS
             } else if cx.config.quorum
                 || cx.config.forgets
+                || cx.config.balancing.is_some()
                 || cx.config.aims()
                 || matches!(cx.config.damage, Some(Damage::OneNode(_)))
             {
@@ -410,6 +418,7 @@ impl Plane<SimWire> for Planes {
         };
         let member = &mut self.members[node];
         (member.stopped, member.timer) = (false, None);
+        member.host.rack = cx.config.balancing.as_ref().and_then(|run| run.rack(node));
         member.host.start(&self.oracle, settings);
         let wall_ms = clocks::date_ms(cx.config.seed) + clocks::wall_ms(cx.now);
         member
@@ -424,7 +433,7 @@ impl Plane<SimWire> for Planes {
         cx.later.push((soon, to_host(node, life, self.leader())));
         cx.later.push((soon, Event::Node(node, life, ForNode::Deliver)));
         cx.later.push((soon, Event::Node(node, life, ForNode::AskForLease)));
-        Ok(())
+        self.start_balancer(node, cx)
     }
 
     fn down(&mut self, node: usize) {
@@ -485,6 +494,7 @@ impl Plane<SimWire> for Planes {
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
         match event {
             Event::Tick => self.on_tick(cx),
+            Event::Balance => self.step_balancers(cx),
             Event::Handoff => self.hand_off(cx),
             Event::Transaction(number) => {
                 if self.is_healing {
@@ -507,6 +517,9 @@ impl Plane<SimWire> for Planes {
                 if node != leader && (!cx.net.is_open(node, controller) || cx.rng.chance(20)) {
                     cx.later.push((soon, to_host(node, life, host::Event::Lost(proposal))));
                     return Ok(());
+                }
+                if let Some(run) = &cx.config.balancing {
+                    self.balancers.checker.on_entry(cx.now, &entry, self.oracle.newest(), run)?;
                 }
                 let fenced = groups::Fenced::of(&entry, self.oracle.newest());
                 self.append(entry, Some(origin), cx);
@@ -595,7 +608,8 @@ impl Plane<SimWire> for Planes {
     }
 
     fn unrest(&self) -> Option<String> {
-        let unrest = self.replicas_unrest().or_else(|| self.handoffs.unrest());
+        let unrest =
+            self.replicas_unrest().or_else(|| self.handoffs.unrest()).or_else(|| self.balancers.unrest());
         unrest.or_else(|| self.groups.unrest()).or_else(|| self.transactions.unrest())
     }
 
@@ -622,6 +636,7 @@ impl Plane<SimWire> for Planes {
         (counts.transactions_committed, counts.aborted_batches_skipped) = self.transactions.checker.counts();
         counts.handovers = self.handovers;
         counts.handoffs = self.handoffs.done;
+        counts.moves_of_the_balancer = self.balancers.checker.moves;
         counts.group_commits = self.groups.commits;
         counts.group_rebalances = self.groups.rebalances;
     }

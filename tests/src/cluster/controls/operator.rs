@@ -22,7 +22,8 @@ fn set(key: &str, value: &str) -> ConfigChange {
 impl Planes {
     /// Creates the topics, once all nodes are registered.
     pub(super) fn on_create(&mut self, cx: &mut Cx<'_>) {
-        let nodes: Vec<NodeId> = (0..cx.config.nodes).map(node_id).collect();
+        let founders = cx.config.balancing.as_ref().map_or(cx.config.nodes, |run| run.founders);
+        let nodes: Vec<NodeId> = (0..founders).map(node_id).collect();
         if !nodes.iter().all(|&n| self.oracle.newest().is_active(n)) {
             cx.later.push((cx.now + self.patience, Event::Create));
             return;

@@ -1,0 +1,130 @@
+//! Drives the balancer of each node, in the runs of [`crate::cluster::balancing`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use highwater::control::balancing::{LoadReport, NodeBalancer};
+use highwater::control::{Input, LocalId};
+use highwater::metadata::balance::BalanceChange;
+use highwater::metadata::command::{Command, Entry};
+use highwater::metadata::image::Image;
+use highwater::metadata::request::{Reply, Request};
+use highwater_shards::ids::{NodeId, TopicId};
+use highwater_shards::time::Instant;
+
+use super::leader::is_reached;
+use super::{Event, Planes};
+use crate::checkers::Verdict;
+use crate::checkers::balance::{BalanceChecker, check_even, check_replaced, ensure, partitions};
+use crate::cluster::balancing::Balancing;
+use crate::cluster::plane::Cx;
+use crate::cluster::{index_of, node_id};
+
+pub(super) const OF_BALANCER: LocalId = LocalId(u64::MAX);
+const STEP: Duration = Duration::from_millis(10);
+/// The cluster is at rest once a whole one has not moved anything for this long. A new controller knows the traffic by then.
+const REST: Duration = Duration::from_millis(3500);
+/// How long it then has to stay at rest.
+const STEADY: Duration = Duration::from_millis(1000);
+
+#[derive(Debug, Default)]
+pub(super) struct Balancers {
+    /// The balancer of each node that has started, and whether it waits for a reply.
+    nodes: BTreeMap<usize, (NodeBalancer, bool)>,
+    pub checker: BalanceChecker,
+    moves_seen: u64,
+    quiet_for: Duration,
+}
+
+impl Balancers {
+    pub fn on_reply(&mut self, node: usize, reply: &Reply) {
+        let (Some((balancer, waits)), Reply::Reassign(results)) = (self.nodes.get_mut(&node), reply) else {
+            unreachable!("a balancer has asked for moves")
+        };
+        balancer.handle_results(results);
+        *waits = false;
+    }
+
+    pub fn unrest(&self) -> Option<String> {
+        (!self.nodes.is_empty() && self.quiet_for < REST + STEADY)
+            .then(|| "the balancer is not at rest".into())
+    }
+}
+
+impl Planes {
+    pub(super) fn start_balancer(&mut self, node: usize, cx: &mut Cx<'_>) -> Verdict {
+        let Some(run) = &cx.config.balancing else { return Ok(()) };
+        if self.balancers.nodes.is_empty() {
+            cx.later.push((cx.now, Event::Balance));
+        }
+        let new = (NodeBalancer::new(node_id(node), run.balancer, true), false);
+        let has_returned = self.balancers.nodes.insert(node, new).is_some();
+        if !has_returned && node < run.founders {
+            let control = self.members[node].host.control.as_mut().expect("it has just started");
+            control.on_founded((0..run.founders).map(node_id).collect());
+        }
+        if has_returned && run.is_calm { check_replaced(node, self.oracle.newest()) } else { Ok(()) }
+    }
+
+    pub(super) fn step_balancers(&mut self, cx: &mut Cx<'_>) -> Verdict {
+        let run = cx.config.balancing.as_ref().expect("only such runs have balancers");
+        cx.later.push((cx.now + STEP, Event::Balance));
+        self.operate_balancer(run, cx);
+        for node in 0..cx.config.nodes {
+            let control = self.members[node].host.control.as_ref().filter(|_| cx.net.runs(node, cx.now));
+            let (Some(control), Some((balancer, waits @ false))) =
+                (control, self.balancers.nodes.get_mut(&node))
+            else {
+                continue;
+            };
+            let (clock, image) = (cx.net.clock(node, cx.now), control.image());
+            if balancer.poll_survey(clock, image) {
+                balancer.handle_reports(clock, image, &reports(self.oracle.newest(), run, cx));
+            }
+            let changes = balancer.poll_changes(clock, image);
+            if !changes.is_empty() {
+                *waits = true;
+                cx.judge.tell(|| format!("the balancer of node {} proposes {changes:?}", node_id(node)));
+                self.input(node, Input::Local { id: OF_BALANCER, request: Request::Balance(changes) }, cx)?;
+            }
+        }
+        self.check_rest(run)
+    }
+
+    /// Pins one partition, and pauses the balancer now and then.
+    fn operate_balancer(&mut self, run: &Balancing, cx: &mut Cx<'_>) {
+        let balance = &self.oracle.newest().balance;
+        let change = match balance.is_paused {
+            _ if self.truth.is_empty() => return,
+            _ if balance.pinned.is_empty() => {
+                BalanceChange::Pin { topic: TopicId(1), indexes: 0..1, is_pinned: true }
+            }
+            true if self.is_healing || cx.rng.chance(100) => BalanceChange::Pause(false),
+            false if !self.is_healing && !run.is_calm && cx.rng.chance(3) => BalanceChange::Pause(true),
+            _ => return,
+        };
+        self.append(Entry { commands: vec![Command::Balance(change)] }, None, cx);
+    }
+
+    fn check_rest(&mut self, run: &Balancing) -> Verdict {
+        let is_whole = self.is_healing && self.replicas_unrest().is_none();
+        let Balancers { checker, moves_seen, quiet_for, .. } = &mut self.balancers;
+        let has_moved = std::mem::replace(moves_seen, checker.moves) != checker.moves;
+        ensure(!has_moved || *quiet_for < REST, || "a steady load has moved a partition".into())?;
+        *quiet_for = if is_whole && !has_moved { *quiet_for + STEP } else { Duration::ZERO };
+        if *quiet_for == REST { check_even(self.oracle.newest(), run) } else { Ok(()) }
+    }
+}
+
+/// Returns the reports of the nodes that the controller reaches.
+fn reports(image: &Image, run: &Balancing, cx: &Cx<'_>) -> BTreeMap<NodeId, LoadReport> {
+    let reached = image.nodes.keys().filter(|node| image.serves(**node) && is_reached(index_of(**node), cx));
+    let mut reports: BTreeMap<_, _> = reached.map(|node| (*node, LoadReport::default())).collect();
+    for (id, state) in partitions(image) {
+        if let Some(report) = state.leader.and_then(|leader| reports.get_mut(&leader)) {
+            let [bytes, rate] = run.weight(id);
+            report.led.push((id, bytes, (rate as f64 * cx.now.since(Instant::ZERO).as_secs_f64()) as u64));
+        }
+    }
+    reports
+}
