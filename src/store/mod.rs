@@ -30,6 +30,7 @@
 //! | log entries with `Queue`, from feature level 8 on | 2 | ace6202 |
 //! | log entries with `Tier`, from feature level 9 on | 2 | 08dcbed |
 //! | log entries with `RaiseVeto` or `UpholdVeto`, from feature level 10 on | 2 | 34bbfa5 |
+//! | log entries with `Balance` or `Place`, from feature level 11 on | 2 | 8a01679 |
 //! | metadata snapshot | 3 | 4281d30 |
 //! | snapshot with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
 //! | snapshot with the key-value store, from feature level 4 on | 5 | 9c36dd8 |
@@ -38,6 +39,7 @@
 //! | snapshot with share groups and the settings of groups, from feature level 8 on | 8 | ace6202 |
 //! | snapshot with what is in the bucket, from feature level 9 on | 9 | 08dcbed |
 //! | snapshot with vetoes, from feature level 10 on | 10 | 34bbfa5 |
+//! | snapshot with pins and the planner's moves, from feature level 11 on | 11 | 8a01679 |
 //!
 //! Feature level 5 adds listeners, users, ACLs, quotas and node draining. Its rows give a range of Git commits, because
 //! these features were added one by one.

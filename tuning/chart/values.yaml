@@ -9,9 +9,9 @@ image:
   # Names of Secrets.
   pullSecrets: []
 
-# Drain and remove the highest nodes before you lower this.
+# Run `highwater cluster remove` for the highest nodes before you lower this.
 nodes: 3
-# A node's id is its pod's number. A removed id cannot return, so a pod that comes back needs another: {"3": 13}.
+# A node's id is its pod's number, unless it has another here: {"3": 13}.
 nodeIds: {}
 
 # A node sizes its shards and its memory by the limits.
