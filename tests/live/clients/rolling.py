@@ -226,6 +226,10 @@ def take_and_accept(binary, node):
     print("ok      share groups began when all nodes had them")
 
 
+def has_balancer(binary):
+    return subprocess.run([binary, "cluster", "balance", "--help"], capture_output=True).returncode == 0
+
+
 def main():
     arguments = argparse.ArgumentParser()
     arguments.add_argument("binary", type=os.path.abspath)
@@ -237,7 +241,12 @@ def main():
     # Beside the binary: a temporary folder in memory may not take direct I/O.
     with tempfile.TemporaryDirectory(dir=os.path.dirname(binary)) as home:
         peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
-        nodes = [Node(given.first or binary, pathlib.Path(home), number, peers) for number in (1, 2, 3)]
+        # A cluster that is founded with the balancer cannot go back to a release without.
+        goes_back = given.first and has_balancer(given.first) and not has_balancer(binary)
+        founder = ("env", "HIGHWATER_CLUSTER_BALANCE=advise") if goes_back else ()
+        nodes = [Node(given.first or binary, pathlib.Path(home), number, peers, launcher=founder) for number in (1, 2, 3)]
+        for node in nodes:
+            node.launcher = ()
         try:
             return roll(nodes, binary, rounds, rate)
         finally:
