@@ -182,7 +182,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("story", nargs="?", choices=("unattended", "manual"), default="unattended")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for all nodes")
     options = parser.parse_args()
+    SETTINGS.update(setting.split("=", 1) for setting in options.set)
     story, seeds = (manual, 1) if options.story == "manual" else (unattended, 3)
     home = pathlib.Path(tempfile.mkdtemp(prefix="resize-", dir=os.path.dirname(options.binary)))
     cluster, status = Cluster(options.binary, home, seeds), 0
