@@ -159,6 +159,8 @@ fn every_key_sets_its_own_field_and_no_other() {
         "s3://bucket",
         "http://127.0.0.1:1",
         "3",
+        "advise",
+        "50",
     ];
     let defaults = Config::default();
     for key in KEYS.iter() {
