@@ -150,7 +150,8 @@ impl<'a> Search<'a> {
 
     /// Brings the nodes that deviate by more than `start` to within `stop`, as far as the partitions allow it.
     pub fn even_out(&mut self, Thresholds { start, stop, noise }: Thresholds) {
-        self.noise = noise;
+        // A node leads fewer partitions than it holds, so their errors cancel less.
+        self.noise = noise.map(|noise| if self.role == Role::Leader { 2.0 * noise } else { noise });
         let (mut started, mut stuck, mut has_moved) = (BTreeSet::new(), BTreeSet::new(), false);
         while self.tries < TRIES_MAX {
             let distance = |&(node, measure): &(usize, usize)| self.deviation(node, measure).abs();
