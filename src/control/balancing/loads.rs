@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use highwater_metadata::image::Image;
-use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId};
+use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, TopicId};
 use highwater_shards::time::Instant;
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +61,8 @@ pub(super) struct LoadMeter {
     pub loads: Loads,
     counters: BTreeMap<PartitionId, Counter>,
     since: Option<Instant>,
+    /// How many partitions each topic had then. These are not new, however late their leaders first report.
+    old: BTreeMap<TopicId, usize>,
 }
 
 #[derive(Debug)]
@@ -82,6 +84,9 @@ impl LoadMeter {
         config: &BalancerConfig,
         reports: &BTreeMap<NodeId, LoadReport>,
     ) {
+        if self.since.is_none() {
+            self.old = image.topics().map(|topic| (topic.id, topic.partitions.len())).collect();
+        }
         let (loads, age) = (&mut self.loads, now.since(*self.since.get_or_insert(now)));
         loads.knows_traffic = age >= config.interval * WARM_INTERVALS;
         loads.disk_percent_max = config.disk_percent_max;
@@ -101,8 +106,9 @@ impl LoadMeter {
                 if !(size..=size.saturating_add(size.min(SEGMENT_BYTES))).contains(&load.bytes) {
                     load.bytes = size;
                 }
-                let first =
-                    Counter { leader_epoch, at: now, written, span: age, latest_bytes_per_second: 0.0 };
+                let is_old = self.old.get(&id.topic).is_some_and(|count| (id.index.0 as usize) < *count);
+                let span = if is_old { Duration::ZERO } else { age };
+                let first = Counter { leader_epoch, at: now, written, span, latest_bytes_per_second: 0.0 };
                 let counter = self.counters.entry(id).or_insert(first);
                 let passed = now.since(counter.at);
                 if counter.leader_epoch == leader_epoch && counter.written <= written && !passed.is_zero() {
