@@ -31,6 +31,7 @@ mod orders;
 mod output;
 mod partition;
 mod patience;
+mod planning;
 mod progress;
 mod rotation;
 mod serve;

@@ -50,6 +50,8 @@ use highwater_shards::log::journal::OnDamage;
 use highwater_shards::mail::Durability;
 
 pub(crate) use self::redaction::redact;
+#[doc(inline)]
+pub use crate::control::balancing::{BalanceMode, BalancerConfig};
 pub use admin::AdminAccess;
 pub use broker::ClientLimits;
 pub use clients::{ClientSecurity, OAuth};
@@ -198,6 +200,8 @@ pub struct Cluster {
     pub topic_defaults: TopicDefaults,
     /// How the replicas of new partitions are placed on nodes.
     pub placement: Placement,
+    /// How replicas and leaderships move between nodes by themselves.
+    pub balancer: BalancerConfig,
 }
 
 /// Highest node id. With `routing: core`, each shard is advertised with the broker id `node_id * 1024 + shard`.
@@ -598,6 +602,7 @@ impl Default for Config {
                     dirty_permille: 500,
                 },
                 placement: Placement::default(),
+                balancer: BalancerConfig::default(),
             },
             security: Security {
                 cluster_secret: None,

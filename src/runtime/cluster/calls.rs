@@ -10,6 +10,7 @@ use bytes::Bytes;
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
+use super::balancer::CALL_BALANCER;
 use super::lease::on_asking;
 use super::orders::CALL_ORDER;
 use super::quorum::{self, CALL_QUORUM};
@@ -70,6 +71,8 @@ impl Cluster {
                     return Ok(on_txn_call(call).into_iter().collect());
                 } else if call.kind == CALL_LEASE {
                     return Ok(on_asking(running, call).map(Effect::Input).into_iter().collect());
+                } else if let (CALL_BALANCER, Some(balancer)) = (call.kind, &self.balancer) {
+                    balancer.clone().on_call(call);
                 } else if let (CALL_QUERY, Some(on_query)) = (call.kind, &self.on_query) {
                     on_query(call);
                 } else {
@@ -138,10 +141,8 @@ impl Cluster {
 
     fn on_joining_at_leader(&mut self, call: Incoming, joining: Joining, image: &Image) {
         let State::Running(running) = &mut self.state else { return };
-        // Every node that may have voted is a founder or has registered.
         let node = joining.member.node;
-        let was_here = running.founders.get(node).is_some() || running.raft.has_applied_of(node);
-        let admission = match running.members.admit(image, running.cluster, was_here, &joining) {
+        let admission = match running.members.admit(image, running.cluster, &joining) {
             Ok(admission) => admission,
             Err(unchanged) => return answer(call, &JoinAnswer::NotNow(unchanged.why)),
         };

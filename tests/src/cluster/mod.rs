@@ -10,6 +10,7 @@
 //! - [`judge`] checks client responses and replica contents against the invariants
 
 pub mod apps;
+pub mod balancing;
 pub mod config;
 pub mod controls;
 pub mod groups;

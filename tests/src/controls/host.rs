@@ -21,6 +21,7 @@ use crate::checkers::{Violation, broken};
 #[derive(Debug)]
 pub struct Host {
     pub id: NodeId,
+    pub rack: Option<String>,
     /// Number of the node's incarnation, which grows with each start.
     pub life: u32,
     disk: DiskId,
@@ -79,6 +80,7 @@ impl Host {
     pub fn new(id: NodeId) -> Self {
         Self {
             id,
+            rack: None,
             life: 0,
             disk: DiskId(u128::from(id.0) + 100),
             control: None,
@@ -111,6 +113,7 @@ impl Host {
             incarnation: Incarnation(u64::from(self.life)),
             disk: self.disk,
             client: Endpoint { host: format!("node-{}", self.id), port: 9092 },
+            rack: self.rack.clone(),
             clean_stop: self.clean,
             feature_level: settings.feature_level,
             ..RegisterNode::default()

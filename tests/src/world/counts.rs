@@ -77,6 +77,7 @@ counts! {
     objects_deleted,
     restores,
     membership_changes,
+    moves_of_the_balancer,
     streams_at_the_end,
     replicas_on_the_fullest_shard,
     replicas_on_the_emptiest_shard,
