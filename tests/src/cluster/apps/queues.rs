@@ -294,10 +294,12 @@ impl QueueLoad {
                 env.image().ledger_of(partition.topic).map(|ledger| ledger.partition_id(partition.index));
             let Some((old, ledger)) = env.leader(partition).zip(ledger) else { continue };
             let work_at = async |node: usize, time: Duration| {
-                let (session, until) =
+                let (mut session, until) =
                     (Session { worker: env.executor.number(), node, partition }, env.now() + time);
                 while env.now() < until {
-                    self.take_and_settle(session).await;
+                    if !self.take_and_settle(session).await {
+                        session.worker = env.executor.number();
+                    }
                     env.rest(5..15).await;
                 }
             };
