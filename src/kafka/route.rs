@@ -184,11 +184,11 @@ impl Brokers<'_> {
     /// clients. Otherwise it is any node that serves clients, because every node forwards such changes to the
     /// controller. `None` if no node can serve clients.
     pub fn controller(&self) -> Option<i32> {
-        let serving = |node: &NodeId| self.serves(*node);
-        let controller = self.image.controller.filter(serving);
-        let other =
-            || Some(self.this).filter(serving).or_else(|| self.image.nodes.keys().copied().find(serving));
-        controller.or_else(other).map(|node| self.id(node))
+        let nodes =
+            || self.image.controller.into_iter().chain([self.this]).chain(self.image.nodes.keys().copied());
+        // A client asks when a stopping node closes its connection, and librdkafka then keeps the answer for minutes.
+        let staying = nodes().find(|node| self.image.is_active(*node));
+        staying.or_else(|| nodes().find(|node| self.serves(*node))).map(|node| self.id(node))
     }
 
     /// Returns the broker id under which clients see `node`'s replica of `partition`.

@@ -193,6 +193,8 @@ fn the_controller_is_a_node_that_serves_and_unknown_when_none_does() {
         (known, client.response::<DescribeClusterRequest>(1).1.controller_id)
     };
     assert_eq!(controllers(|_| {}), (2, 2));
+    let stop = |image: &mut Image| Arc::make_mut(image.nodes.get_mut(&NodeId(2)).unwrap()).stopping = true;
+    assert_eq!(controllers(stop), (1, 1), "it is about to close its connections");
     assert_eq!(controllers(|image| fence(image, 2)), (1, 1), "every node passes changes on");
     assert_eq!(controllers(|image| fence(image, 1)), (-1, -1));
 }
