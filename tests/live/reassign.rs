@@ -57,21 +57,20 @@ fn bulk_value(partition: i32, number: u8) -> Vec<u8> {
     words.flatten().take(BULK_RECORD_BYTES).collect()
 }
 
+/// A leader refuses records until it knows the topic, and while its lease has lapsed on a busy machine.
 fn fill_bulk(clients: &[SocketAddr]) {
+    let (id, epoch) = Conn::open(clients[0]).unwrap().init_producer_id().unwrap();
     for partition in 0..partitions() {
-        let leader = wait_for("a leader", || leader_of(clients, BULK, partition));
-        let mut conn = Conn::open(leader).unwrap();
-        // Another node may have named the leader before the leader knew of the topic.
-        wait_for("the leader to serve", || {
-            (conn.list_offset(BULK, partition, crate::wire::LATEST).unwrap().0 == NONE).then_some(())
-        });
         for number in 0..bulk_records() {
             let value = bulk_value(partition, number);
-            let batch = batch(1_700_000_000_000, Producer::NOBODY, &[(None, Some(&value))]);
-            conn.send_produce(BULK, partition, -1, &batch).unwrap();
-        }
-        for number in 0..bulk_records() {
-            assert_eq!(conn.receive_produce().unwrap(), (NONE, i64::from(number)));
+            let producer = Producer { id, epoch, sequence: number.into() };
+            let batch = batch(1_700_000_000_000, producer, &[(None, Some(&value))]);
+            let offset = wait_for("a leader to take a record", || {
+                let mut conn = Conn::open(leader_of(clients, BULK, partition)?).ok()?;
+                let (error, offset) = conn.produce(BULK, partition, &batch).ok()?;
+                (error == NONE).then_some(offset)
+            });
+            assert_eq!(offset, i64::from(number));
         }
     }
 }
