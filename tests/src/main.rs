@@ -17,6 +17,8 @@ use highwater_sim::config::AppFeatures;
 use highwater_sim::run::{Job, Node};
 use highwater_sim::{controls, logs, rafts};
 
+const BALANCER: &str = "balancer";
+
 const USAGE: &str = "\
 Runs the simulator. Every failure names the seed and the command that runs it again.
 
@@ -179,7 +181,7 @@ fn parse() -> Result<Args, String> {
             }
             "--with" => {
                 args.with = words.value()?.split(',').map(str::to_owned).collect();
-                let known = AppFeatures::ALL.names();
+                let known = [AppFeatures::ALL.names(), vec![BALANCER]].concat();
                 if !args.with.iter().all(|name| known.contains(&name.as_str())) {
                     return Err(format!("--with takes some of {}", known.join(",")));
                 }
@@ -222,7 +224,10 @@ impl Args {
 
     fn is_chosen(&self, seed: u64) -> bool {
         let Task::Nodes(job) = self.task(seed) else { return true };
-        self.with.iter().all(|name| job.config().apps.names().contains(&name.as_str()))
+        self.with.iter().all(|name| match name.as_str() {
+            BALANCER => job.config().balancing.is_some(),
+            name => job.config().apps.names().contains(&name),
+        })
     }
 
     fn task(&self, seed: u64) -> Task {

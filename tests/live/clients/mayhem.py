@@ -6,7 +6,7 @@ Idempotent producers write plain, compacted, short-lived and tiered topics. A gr
 transactions, and aborts some. Other groups read along, share groups work as in `queues.py`, and a service is called as in
 `services.py`. The nodes run the example `ledger`, on both back ends, and topics change between both commit rules.
 
-Meanwhile replicas move, links are cut (as root), nodes are paused,
+Meanwhile replicas move, by command and by the balancer, links are cut (as root), nodes are paused,
 stopped, killed, and kept away for longer than retention and tombstones last, and the logs of one node at a time are damaged.
 During a repair more is damaged, replicas change cores, and the leader or the damaged node dies.
 
@@ -51,6 +51,8 @@ from services import LedgerClients, ServiceFaults
 
 SETTINGS = ADOPTING | {"storage.scrub_interval_ms": 30_000, "cluster.groups.consumer_session_timeout_ms": 10_000}
 SETTINGS |= {"storage.remote.interval_ms": 2000, "storage.remote.delete_delay_ms": 10_000}
+SETTINGS |= {"cluster.balance": "on", "cluster.balancer.interval_ms": 1000, "cluster.balancer.dead_after_ms": 5000}
+SETTINGS |= {"cluster.balancer.disk_percent_max": 100, "cluster.balancer.moves_max": 4}
 # Records at once, and the rest after them in seconds. All records of `seldom` expire between two bursts. Those of `bulk`
 # fill journal files, which are then adopted.
 LOADS = {"plain": (5, 0.5), "table": (5, 0.5), "brief": (5, 0.5), "tiered": (5, 0.5), "seldom": (3, 6), "bulk": (100, 25)}
@@ -102,6 +104,8 @@ class Mayhem:
 
     def begin(self):
         self.fleet.settle()
+        # Most faults choose where replicas are.
+        self.fleet.command("cluster", "balance", "pause")
         for topic in INTERNAL:
             # Fewer partitions than the usual 50 make restarts cheap, and short segments are compacted.
             config = COMPACTED | {"segment.bytes": 50_000} | self.rule()

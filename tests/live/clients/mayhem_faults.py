@@ -35,7 +35,7 @@ class Faults:
 
     def kinds(self):
         kinds = [self.kill, self.kill_all, self.stop, self.pause, self.absence, self.moves, self.moves_during_absence]
-        kinds += [self.handoffs, self.damage_running, self.damage_killed, self.damage_stopped, self.damage_after_kill_of_all]
+        kinds += [self.balancing, self.handoffs, self.damage_running, self.damage_killed, self.damage_stopped, self.damage_after_kill_of_all]
         kinds += [self.repair_loses_leader, self.repair_is_killed, self.repair_is_damaged, self.repair_meets_anything]
         if self.fleet.network:
             kinds += [self.cut_off, self.cut_link]
@@ -140,6 +140,19 @@ class Faults:
         for each in moved:
             self.fleet.reassign(each["topic"], each["partition"], each["replicas"])
         self.fleet.start(n)
+
+    def balancing(self, n):
+        """The balancer replaces a dead node. Another fault comes while it fills that node again."""
+        held = lambda: sum(n in each["replicas"] for each in self.fleet.partitions().values())
+        self.fleet.command("partition", "unpin", *{each["topic"] for each in self.fleet.partitions().values()})
+        self.fleet.command("cluster", "balance", "resume")
+        self.fleet.kill(n)
+        self.fleet.until(f"node {n} to be replaced", lambda: not held())
+        self.fleet.start(n)
+        self.fleet.until(f"replicas to return to node {n}", held)
+        self.random.choice([self.kill, self.pause, self.damage_killed])(self.random.choice(self.fleet.running()))
+        self.fleet.until(f"node {n} to get its share", lambda: held() * 2 > len(self.fleet.partitions()))
+        self.fleet.command("cluster", "balance", "pause")
 
     # Damage, always to one node
 

@@ -47,9 +47,8 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
     let (victim, loses_rack) = (r.index(nodes), racks > 0 && nodes > 4 && r.flip());
     let dead = (0..nodes).filter(|node| if loses_rack { node % 3 == victim % 3 } else { *node == victim });
     absences.extend(dead.clone().map(|node| (node, ms(3000)..ms(6500))));
-    let mut balancer = BalancerConfig::default();
-    (balancer.interval, balancer.dead_after) = (ms(100), Some(ms(r.range(500..1200))));
-    balancer.moves_max = *r.pick(&[1, 2, 4]) + u32::from(is_calm);
+    let mut balancer = draw_settings(r);
+    balancer.moves_max += u32::from(is_calm);
     // The lowest seeds have no further workload.
     let base = config::with(seed % (1 << 32), if is_calm { Features::default() } else { features });
     let partitions = u32::try_from(nodes * 8).expect("there are few");
@@ -77,7 +76,31 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
     }
 }
 
+fn draw_settings(r: &mut Rng) -> BalancerConfig {
+    let mut balancer = BalancerConfig::default();
+    balancer.interval = Duration::from_millis(100);
+    balancer.dead_after = Some(Duration::from_millis(r.range(500..1200)));
+    balancer.moves_max = *r.pick(&[1, 2, 4]);
+    balancer
+}
+
 impl Balancing {
+    /// Draws whether a run with applications has a balancer too. On three nodes it would move only leaders.
+    pub fn beside_apps(config: &Config) -> Option<Self> {
+        let (seed, founders) = (config.seed, config.nodes);
+        let r = &mut Rng::new(seed, "balancing", 0);
+        // An absence places a partition by itself.
+        let is_on = r.chance(if founders > 3 { 600 } else { 100 }) && !config.absences;
+        is_on.then(|| Self {
+            balancer: draw_settings(r),
+            racks: 0,
+            founders,
+            absences: Vec::new(),
+            is_calm: false,
+            seed,
+        })
+    }
+
     pub fn rack(&self, node: usize) -> Option<String> {
         node.checked_rem(self.racks).map(|rack| rack.to_string())
     }

@@ -203,6 +203,7 @@ fn with_apps(mut config: Config, r: &mut Rng) -> Config {
     let longer = Duration::from_millis(*r.pick(&[0, 200, 1000]));
     Config {
         apps,
+        balancing: super::balancing::Balancing::beside_apps(&config),
         session: config.session + longer,
         lag_max: config.lag_max + longer * 5 / 4,
         peace: config.peace + longer,

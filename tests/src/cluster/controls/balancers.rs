@@ -16,6 +16,7 @@ use super::leader::is_reached;
 use super::{Event, Planes};
 use crate::checkers::Verdict;
 use crate::checkers::balance::{BalanceChecker, check_even, check_replaced, ensure, partitions};
+use crate::cluster::apps::Apps;
 use crate::cluster::balancing::Balancing;
 use crate::cluster::plane::Cx;
 use crate::cluster::{index_of, node_id};
@@ -91,7 +92,7 @@ impl Planes {
         self.check_rest(run)
     }
 
-    /// Pins one partition, and pauses the balancer now and then.
+    /// Pins one partition. Now and then it pauses the balancer, and unpins what other operators have placed.
     fn operate_balancer(&mut self, run: &Balancing, cx: &mut Cx<'_>) {
         let balance = &self.oracle.newest().balance;
         let change = match balance.is_paused {
@@ -101,18 +102,24 @@ impl Planes {
             }
             true if self.is_healing || cx.rng.chance(100) => BalanceChange::Pause(false),
             false if !self.is_healing && !run.is_calm && cx.rng.chance(3) => BalanceChange::Pause(true),
+            false if !self.is_healing && self.apps.is_some() && cx.rng.chance(30) => {
+                let topic = cx.rng.pick(&Vec::from_iter(balance.pinned.iter().copied())).topic;
+                BalanceChange::Pin { topic, indexes: 0..u32::MAX, is_pinned: false }
+            }
             _ => return,
         };
         self.append(Entry { commands: vec![Command::Balance(change)] }, None, cx);
     }
 
     fn check_rest(&mut self, run: &Balancing) -> Verdict {
-        let is_whole = self.is_healing && self.replicas_unrest().is_none();
+        let is_left_alone = self.is_healing && self.apps.as_ref().is_none_or(Apps::is_over);
+        let is_whole = is_left_alone && self.replicas_unrest().is_none();
         let Balancers { checker, moves_seen, quiet_for, .. } = &mut self.balancers;
         let has_moved = std::mem::replace(moves_seen, checker.moves) != checker.moves;
         ensure(!has_moved || *quiet_for < REST, || "a steady load has moved a partition".into())?;
         *quiet_for = if is_whole && !has_moved { *quiet_for + STEP } else { Duration::ZERO };
-        if *quiet_for == REST { check_even(self.oracle.newest(), run) } else { Ok(()) }
+        // The applications have too few partitions to be even, and their operators pin many.
+        if *quiet_for == REST && self.apps.is_none() { check_even(self.oracle.newest(), run) } else { Ok(()) }
     }
 }
 
