@@ -19,7 +19,14 @@ from confluent_kafka import (
     Producer,
     TopicPartition,
 )
-from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
+from confluent_kafka.admin import (
+    AdminClient,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+    NewTopic,
+    OffsetSpec,
+)
 from kafka.errors import KafkaError as AdminError
 from rolling import DIRECT, Node, free_ports
 
@@ -307,6 +314,14 @@ class Fleet:
 
     def alter(self, topic, key, value):
         self.command("topic", "alter", topic, "--set", f"{key}={value}")
+
+    def throttle(self, bytes_per_second: int) -> None:
+        """Limits what each node sends to throttled replicas, as Kafka's tools do."""
+        rate = ConfigEntry("leader.replication.throttled.rate", str(bytes_per_second), incremental_operation=AlterConfigOpType.SET)
+        for n in self.running():
+            node = ConfigResource("broker", str(n), incremental_configs=[rate])
+            ask = lambda node=node: [self.admin.incremental_alter_configs([node], request_timeout=10)[node].result()]
+            self.until(f"node {n} to take a throttle", ask)
 
     def delete_before(self, topic, offset, partition=0):
         def ask():

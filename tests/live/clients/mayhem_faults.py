@@ -115,9 +115,10 @@ class Faults:
 
     def moves(self, n):
         """Throttled moves, which DeleteRecords may overtake, and during which a node may die."""
-        rate = self.random.choice(["1MiB", "none"])
-        self.fleet.command("config", "set", f"cluster.replication.catch_up_bytes_per_second={rate}")
+        self.fleet.throttle(self.random.choice([1 << 20, 1 << 40]))
         for each in self.some_partitions(6).values():
+            if each["topic"] in TOPICS:
+                self.fleet.alter(each["topic"], "leader.replication.throttled.replicas", "*")
             self.fleet.reassign(each["topic"], each["partition"], self.random.sample(sorted(self.fleet.nodes), 3))
         topic = self.random.choice(["bulk", "seldom", "brief", "brief-copy"])
         self.fleet.delete_before(topic, self.fleet.offset(topic, which="stable"))
