@@ -225,12 +225,16 @@ impl Workload {
                     )
                 })
             }
-            &mut Role::Consumer(Consumer { node, partition, next, .. }) => {
-                let is_replica =
-                    image.partition(partition).is_some_and(|p| p.replicas.contains(&node_id(node)));
-                if !is_replica && self.stage == Stage::Audit {
-                    return self.finish(at, cx);
+            Role::Consumer(consumer) => {
+                let replicas = image.partition(consumer.partition).map_or(&[][..], |state| &state.replicas);
+                if !replicas.contains(&node_id(consumer.node)) && self.stage == Stage::Audit {
+                    // Beside applications, a partition may move meanwhile to a node whose consumer is done.
+                    let Some(other) = replicas.first().filter(|_| cx.config.has_apps()) else {
+                        return self.finish(at, cx);
+                    };
+                    *consumer = Consumer::new(index_of(*other), consumer.partition);
                 }
+                let Consumer { node, partition, next, .. } = *consumer;
                 let read = Op::Read {
                     from_follower: true,
                     nearer: Vec::new(),
