@@ -150,7 +150,7 @@ impl Outflow {
     fn has_room_to_catch_up(&self, urgency: CatchUpUrgency, in_flight_max: usize) -> bool {
         let share = if urgency.is_urgent() { 2 } else { CATCH_UP_SHARE };
         self.catching_up < urgency.scale(in_flight_max)
-            && self.window - self.credit < self.window / i64::from(share)
+            && (self.window - self.credit) * i64::from(share) < self.window
     }
 }
 
