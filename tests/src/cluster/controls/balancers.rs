@@ -116,10 +116,13 @@ impl Planes {
         let is_whole = is_left_alone && self.replicas_unrest().is_none();
         let Balancers { checker, moves_seen, quiet_for, .. } = &mut self.balancers;
         let has_moved = std::mem::replace(moves_seen, checker.moves) != checker.moves;
-        ensure(!has_moved || *quiet_for < REST, || "a steady load has moved a partition".into())?;
+        // Applications add partitions, whose average traffic rises for long. They also have too few to be even.
+        let is_steady = self.apps.is_none();
+        ensure(!is_steady || !has_moved || *quiet_for < REST, || {
+            "a steady load has moved a partition".into()
+        })?;
         *quiet_for = if is_whole && !has_moved { *quiet_for + STEP } else { Duration::ZERO };
-        // The applications have too few partitions to be even, and their operators pin many.
-        if *quiet_for == REST && self.apps.is_none() { check_even(self.oracle.newest(), run) } else { Ok(()) }
+        if *quiet_for == REST && is_steady { check_even(self.oracle.newest(), run) } else { Ok(()) }
     }
 }
 
