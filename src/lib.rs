@@ -90,6 +90,9 @@ pub use api::{
     Placed, Producer, Protocol, Queue, ReadId, Record, Records, Remote, Resident, Serving, Session, Start,
     Topic, Transaction, service,
 };
+#[cfg(feature = "cli")]
+#[doc(inline)]
+pub use cli::run;
 pub use config::{Config, Cores};
 #[cfg(feature = "raft")]
 pub use handle::{Error, ErrorKind, Outcome, Pending, Result};

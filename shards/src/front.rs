@@ -8,13 +8,14 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::handoff::Packed;
 use crate::ids::{ConnId, NodeId, PartitionId, ShardId, TopicId};
 use crate::mail::{Answer, Op, ReplyTo, Token};
-use crate::stats::{FrontStats, LoginStats};
+use crate::stats::{FrontStats, LoginStats, ProtocolStats};
 use crate::tier::Tiered;
 use crate::time::Instant;
 
@@ -176,11 +177,24 @@ pub trait Front: Sized + 'static {
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId) {}
 
-    /// Whether sessions of this listener send without being asked. Pausing a client's requests does not bound what it
-    /// leaves unread then, so it is disconnected when that becomes too much.
+    /// Returns the settings of a listener whose sessions follow each direction of their connections by themselves.
     #[doc(hidden)]
-    fn pushes(&self, _listener: u8) -> bool {
-        false
+    fn duplex(&self, _listener: u8) -> Option<Duplex> {
+        None
+    }
+
+    /// Tells a session of such a listener what has happened to its connection.
+    #[doc(hidden)]
+    fn on_duplex(&mut self, _: &mut Cx<'_, Self>, _: &mut Self::Session, _: DuplexEvent) {}
+
+    /// Handles a knock of any thread. Each session that it passes to `wake` gets [`Answer::Readable`].
+    #[doc(hidden)]
+    fn on_knock(&mut self, _wake: &mut dyn FnMut(ConnId)) {}
+
+    /// Returns the counters of the program's protocols.
+    #[doc(hidden)]
+    fn protocols(&self) -> Vec<ProtocolStats> {
+        Vec::new()
     }
 
     /// Whether the session could go on at another shard, once it has no request in flight.
@@ -282,6 +296,11 @@ pub trait Front: Sized + 'static {
     // The shard calls none of the following. They remain so that programs of earlier releases compile.
 
     #[doc(hidden)]
+    fn pushes(&self, _listener: u8) -> bool {
+        false
+    }
+
+    #[doc(hidden)]
     fn is_handing_over(&self) -> bool {
         false
     }
@@ -299,6 +318,27 @@ pub trait Front: Sized + 'static {
     fn histories_changed(_old: &Self::View, _new: &Self::View) -> Vec<PartitionId> {
         Vec::new()
     }
+}
+
+/// The settings of connections that stay open when their client hangs up, until their session closes them. A close for
+/// [`CloseReason::Idle`] discards what is unsent.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct Duplex {
+    /// Replaces the shard's idle timeout.
+    pub idle: Option<Duration>,
+}
+
+/// See [`Front::on_duplex`].
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DuplexEvent {
+    /// The kernel has accepted so many more bytes.
+    Sent(usize),
+    /// The session has got the last frame. The client may still read.
+    InputEnded,
+    /// Nothing reaches the client any more. Frames that it has sent may still follow.
+    OutputBroken,
 }
 
 /// The verified certificate of a TLS client. The I/O driver closes the connection when the certificate stops being

@@ -67,6 +67,8 @@ pub struct ShardStats {
     pub front: FrontStats,
     /// Counters of each authentication mechanism that clients have tried.
     pub logins: Vec<LoginStats>,
+    /// Counters of each protocol of the embedding program.
+    pub protocols: Vec<ProtocolStats>,
     /// The driver's counters by name, such as loop turns, system calls, wake-ups and overflows of the completion queue.
     pub driver: Vec<(&'static str, u64)>,
     /// Append latency in nanoseconds, from arrival at the partition's shard until the append is answered.
@@ -267,6 +269,22 @@ pub struct FrontStats {
     pub malformed: u64,
     /// How often the shard paused reading from a connection to throttle its producer.
     pub pauses: u64,
+}
+
+/// Counters of one protocol of the embedding program.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ProtocolStats {
+    /// The protocol's name.
+    pub name: &'static str,
+    /// Its position among the node's protocols.
+    pub index: usize,
+    /// Open connections.
+    pub connections: u64,
+    /// Bytes that wait for clients to read them.
+    pub unsent_bytes: u64,
+    /// The engine's and the program's counters, by name.
+    pub events: Vec<(&'static str, u64)>,
 }
 
 /// Login counters of one authentication mechanism.

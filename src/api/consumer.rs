@@ -17,9 +17,11 @@ use highwater_shards::reactor::outside::Gate;
 
 use super::inbox::{Inbox, Owner};
 use super::record::Records;
+use super::rights::Rights;
+use crate::metadata::security::acl::{Operation, Resource};
 use super::roads::Roads;
 use super::site::Site;
-use crate::handle::{Error, ErrorKind, Result, block_on, block_on_for, until_stopped};
+use crate::handle::{Error, ErrorKind, Result, wait_on, block_on_for, until_stopped};
 
 /// Backoff before retrying a failed read of a partition.
 const RETRY: Duration = Duration::from_millis(20);
@@ -58,6 +60,7 @@ pub struct ConsumerBuilder {
     ahead_bytes: usize,
     partitions: Option<Vec<u32>>,
     more: Vec<String>,
+    rights: Rights,
 }
 
 impl ConsumerBuilder {
@@ -69,7 +72,12 @@ impl ConsumerBuilder {
             ahead_bytes: 32 << 20,
             partitions: None,
             more: Vec::new(),
+            rights: Rights::ALL,
         }
+    }
+
+    pub(super) fn within(self, rights: Rights) -> Self {
+        Self { rights, ..self }
     }
 
     /// Sets the position at which reading starts. The default is [`Start::Latest`].
@@ -128,7 +136,23 @@ impl ConsumerBuilder {
         self.open_in(State::Resting, State::Resting)
     }
 
+    /// Opens a consumer at the ends of all partitions, and returns those. This waits for as long as one has no leader.
+    pub(super) async fn open_at_ends(self) -> Result<(Consumer, Vec<u64>)> {
+        let mut consumer = self.open_in(State::Resting, State::Starting(Start::Earliest))?;
+        for partition in (0..).take(consumer.lanes.len()) {
+            consumer.restart(partition, State::Starting(Start::Latest));
+        }
+        poll_fn(|cx| consumer.poll_latest(cx)).await;
+        let end = |lane: &Lane| match lane.state {
+            State::At(end) => Ok(end.0),
+            _ => Err(consumer.deleted.clone().unwrap_or_else(Error::stopped)),
+        };
+        let ends = consumer.lanes.iter().map(end).collect::<Result<_>>()?;
+        Ok((consumer, ends))
+    }
+
     fn open_in(self, state: State, state_of_new: State) -> Result<Consumer> {
+        self.rights.check(&self.site, Operation::Read, Resource::Topic(&self.topic))?;
         self.site.know(&self.topic)?;
         let news = news(&self.site);
         let image = self.site.image();
@@ -178,7 +202,7 @@ fn news(site: &Site) -> News {
 }
 
 /// Wakes the task or thread that waits for records.
-struct Signal(AtomicWaker);
+pub(super) struct Signal(pub AtomicWaker);
 
 impl Owner for Signal {
     fn on_answers(&self) {
@@ -593,7 +617,7 @@ impl Next<'_> {
     ///   is not read further until they are repaired or given up, or [`Consumer::seek`] moves its position.
     /// - The topic was deleted, or the engine has stopped.
     pub fn wait(self) -> Result<Records> {
-        block_on(self)
+        wait_on(self)
     }
 
     /// Blocks this thread until there are records, or returns `None` after `time`.

@@ -12,7 +12,7 @@ use highwater_shards::ids::NodeId;
 use tokio::sync::watch;
 
 use super::site::Site;
-use crate::handle::{Error, Result, block_on, block_on_for, until_stopped};
+use crate::handle::{Error, Result, wait_on, block_on_for, until_stopped};
 use crate::metadata::image::{Image, Topic};
 
 /// A change in the cluster.
@@ -117,7 +117,7 @@ impl NextChange<'_> {
     /// # Errors
     /// Fails if the engine has stopped.
     pub fn wait(self) -> Result<Event> {
-        block_on(self.0)
+        wait_on(self.0)
     }
 
     /// Blocks this thread until something changes, or returns `None` after `time`.

@@ -37,11 +37,13 @@ mod queue;
 mod record;
 mod remote;
 mod resident;
+mod rights;
 mod roads;
 pub mod service;
 mod serving;
 mod site;
 mod store;
+mod subscription;
 mod topic;
 mod transaction;
 
@@ -49,9 +51,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use highwater_shards::ids::{NodeId, Offset, PartitionIndex, ShardId};
-use highwater_shards::mail::{Answer, Op};
-use highwater_shards::reactor::clock;
+use highwater_shards::ids::{NodeId, PartitionIndex, ShardId};
 use tokio::sync::{mpsc, watch};
 
 pub use crate::handle::{Error, ErrorKind, Outcome, Pending, Result};
@@ -60,7 +60,10 @@ pub use events::{Event, Events, NextChange};
 pub use group::{Group, GroupBuilder, GroupEvent, NextEvent};
 pub use highwater_shards::batch::Compression;
 pub use producer::{Delivery, Full, Placed, Producer, ProducerBuilder};
-pub use protocol::{Protocol, Session};
+pub use protocol::{Protocol, ProtocolLimits, Session, SessionHandle};
+pub use subscription::{KeyFilter, SharedRecord, Subscription};
+#[doc(inline)]
+pub use crate::metadata::security::acl::{Operation, Resource};
 pub use queue::{Job, Queue, QueueBuilder};
 pub use record::{Read, Record, Records};
 pub use remote::{Remote, RemoteBuilder};
@@ -74,14 +77,14 @@ pub use transaction::Transaction;
 pub(crate) use {highwater_services::keys::of_key as partition_of_key, record::fetched};
 
 use resident::Waiting;
+use rights::Rights;
 use service::{Service, ServiceHandle};
 use site::{CHANGE_MAX, Site};
 
 use crate::config::{Config, CoreClaims, Loaded, Setting, Sources, check, load};
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{block_on, block_on_for};
-use crate::metadata::request::{Reply, Request, TopicRef};
-use crate::metadata::topic_config::partition_config;
+use crate::metadata::request::{Reply, Request};
 use crate::runtime::boot::{Addresses, Node, boot_extended, plan_cores};
 use crate::runtime::{Command, NodeError, Snapshot, ask};
 
@@ -197,7 +200,10 @@ impl Engine {
     /// See [`EngineBuilder::start`].
     pub fn launch(settings: impl Settings) -> Result<Self, Failure> {
         let on_cores = settings.on_cores();
-        let loaded = &settings.checked()?;
+        Self::launch_with(&settings.checked()?, &on_cores)
+    }
+
+    pub(crate) fn launch_with(loaded: &Loaded, on_cores: &OnCores) -> Result<Self, Failure> {
         for warning in &loaded.warnings {
             tracing::warn!("{warning}");
         }
@@ -255,49 +261,17 @@ impl Engine {
 
     /// Creates a topic, and waits until each of its partitions has a leader.
     pub fn create_topic(&self, topic: Topic) -> Pending<()> {
-        let (site, name) = (Arc::clone(&self.site), topic.0.name.clone());
-        Pending::begun(async move {
-            site.create_topic(topic.0).await?;
-            site.topic_is_ready(&name).await
-        })
+        topic::create(&self.site, topic)
     }
 
     /// Deletes a topic with its records.
     pub fn delete_topic(&self, name: &str) -> Pending<()> {
-        let (client, topics) = (self.client(), vec![TopicRef::Name(name.to_owned())]);
-        Pending::begun(async move {
-            match client.ask(Request::DeleteTopics { topics, timeout: CHANGE_MAX }).await {
-                Some(Reply::DeleteTopics(mut all)) if all.len() == 1 => {
-                    all.remove(0).map(drop).map_err(Error::refused)
-                }
-                _ => Err(Error::stopped()),
-            }
-        })
+        topic::delete(&self.site, name)
     }
 
     /// Deletes the records of a partition before the offset `before`.
     pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
-        let (site, name) = (Arc::clone(&self.site), topic.to_owned());
-        Pending::begun(async move {
-            let image = site.image();
-            let topic =
-                image.topic(&name).filter(|topic| topic.partition(PartitionIndex(partition)).is_some());
-            let topic = topic.ok_or_else(|| {
-                Error::new(ErrorKind::Unknown, format!("there is no partition {name}/{partition}"))
-            })?;
-            service::check_ordinary(topic)?;
-            if !partition_config(topic, &image, &site.defaults).log.delete {
-                return Err(Error::new(
-                    ErrorKind::Invalid,
-                    format!("`{name}` keeps the last record of each key, and cannot be trimmed"),
-                ));
-            }
-            let (before, deadline) = (Some(Offset(before.min(i64::MAX as u64))), clock::now() + CHANGE_MAX);
-            match roads::run_once(&site, topic, partition, Op::DeleteRecords { before, deadline }).await {
-                Answer::Deleted(deleted) => deleted.map(drop).map_err(Error::from),
-                _ => unreachable!("a deletion is answered with the log's start"),
-            }
-        })
+        topic::trim(&self.site, topic, partition, before)
     }
 
     /// Returns the node that leads a partition, as far as this node knows.
@@ -307,7 +281,7 @@ impl Engine {
 
     /// Opens a writer of transactions. An earlier one with this transactional id is ended, and its transaction aborted.
     pub fn transaction(&self, id: &str) -> Pending<Transaction> {
-        Transaction::open(&self.site, id)
+        Transaction::open(&self.site, id, Rights::ALL)
     }
 
     /// Returns a handle for calling a service, whichever nodes run it. If this program has added the service, this
@@ -328,14 +302,7 @@ impl Engine {
 
     /// Creates a topic like [`Engine::create_topic`], unless it exists. An existing topic keeps its settings.
     pub fn ensure_topic(&self, topic: Topic) -> Pending<()> {
-        let (site, name) = (Arc::clone(&self.site), topic.0.name.clone());
-        let created = self.create_topic(topic);
-        Pending::new(async move {
-            match created.await {
-                Err(error) if error.kind() == ErrorKind::Exists => site.topic_is_ready(&name).await,
-                created => created,
-            }
-        })
+        topic::ensure(&self.site, topic)
     }
 
     /// Returns a builder for a [`Producer`] that writes to `topic`.

@@ -195,6 +195,11 @@ impl Records {
         self.batches.is_empty()
     }
 
+    /// Returns the size of the decompressed batches.
+    pub(super) fn bytes(&self) -> usize {
+        self.batches.iter().map(|(_, plain)| plain.len()).sum()
+    }
+
     /// Returns the name of the topic that the records are from.
     pub fn topic(&self) -> &str {
         &self.topic

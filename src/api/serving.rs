@@ -16,7 +16,7 @@ use highwater_shards::reactor::glommio::HostedShard;
 use tokio::sync::watch;
 
 use super::host::Hosts;
-use super::protocol::{Executor, Surroundings};
+use super::protocol::{ProtocolContext, ProtocolFront};
 use super::resident::{self, Resident, Waiting};
 use super::service::{self, Service};
 use super::site::Site;
@@ -42,15 +42,16 @@ pub struct Serving {
 pub struct OnCores {
     protocols: Vec<Listening>,
     services: BTreeMap<String, (Topic, Arc<Program>)>,
+    topics: Vec<Topic>,
     resident: Option<Prepare>,
     pub(super) executors: Option<Executors>,
 }
 
-/// A protocol with an address. A [`super::Protocol`] is made once its surroundings are known.
+/// A protocol with an address. A [`super::Protocol`] is made once its context is known.
 #[derive(Clone)]
 enum Listening {
     Front(Protocol),
-    Tasks(Arc<dyn Fn(Surroundings) -> Protocol + Send + Sync>),
+    Tasks(Arc<dyn Fn(ProtocolContext) -> Protocol + Send + Sync>),
 }
 
 /// What runs on the shards, the residents' queues, and what the hosts share.
@@ -170,10 +171,11 @@ impl Config {
     /// impl Protocol for Inbox {
     ///     async fn serve(&self, session: Session) -> Result<()> {
     ///         let inbox = session.producer("inbox")?.open()?;
-    ///         loop {
-    ///             let at = inbox.publish(Record::new(&session.frame().await)).await?;
+    ///         while let Some(frame) = session.next_frame().await {
+    ///             let at = inbox.publish(Record::new(&frame)).await?;
     ///             session.send(&at.offset.to_be_bytes());
     ///         }
+    ///         Ok(())
     ///     }
     /// }
     ///
@@ -253,7 +255,21 @@ impl Config {
     }
 }
 
+impl From<Config> for Serving {
+    fn from(config: Config) -> Self {
+        Self { config, on_cores: OnCores::default() }
+    }
+}
+
 impl Serving {
+    /// Has the node create a topic that is not there, as soon as the cluster has the nodes for it. Unless `topic` says
+    /// otherwise, it has three replicas and `min.insync.replicas=2` if there are three seeds.
+    #[must_use]
+    pub fn topic(mut self, topic: Topic) -> Self {
+        self.on_cores.topics.push(topic);
+        self
+    }
+
     /// Adds a custom protocol, served at `address`. A node supports up to 100 custom protocols.
     #[must_use]
     pub fn serve<F>(
@@ -284,9 +300,9 @@ impl Serving {
         make: impl Fn() -> P + Send + Sync + 'static,
     ) -> Self {
         let make = Arc::new(make);
-        self.on_cores.protocols.push(Listening::Tasks(Arc::new(move |around| {
-            let (make, around) = (Arc::clone(&make), Arc::new(around));
-            Protocol::new(Some(address), move |_| Executor::new(make(), &around)).movable()
+        self.on_cores.protocols.push(Listening::Tasks(Arc::new(move |context| {
+            let (make, context) = (Arc::clone(&make), Arc::new(context));
+            Protocol::new(Some(address), move |shard| ProtocolFront::new(make(), &context, shard)).movable()
         })));
         self
     }
@@ -325,19 +341,23 @@ impl OnCores {
             })?;
         let (waiting, resident) = resident.unzip();
         let hosts = Hosts::new(config.storage.data_dir.clone(), shards);
+        let memory = Memory::plan(config, memory_limit(), shards);
+        let tails = Arc::default();
         let listening = self.protocols.iter().enumerate().map(|(index, protocol)| match protocol {
             Listening::Front(protocol) => protocol.clone(),
             Listening::Tasks(make) => {
                 // The seed is for SCRAM, which these protocols do not speak.
                 let security = config.security.clients.of_sessions([0; 32]);
-                make(Surroundings { hosts: Arc::clone(&hosts), security, resident: waiting.clone(), index })
+                let kafka = memory.bound(config).kafka;
+                make(ProtocolContext { hosts: Arc::clone(&hosts), security, resident: waiting.clone(), index, tails: Arc::clone(&tails), memory: memory.of_connections(),
+ frame_bytes_max: kafka.request_bytes_max as usize, unsent_bytes_max: kafka.unsent_bytes_max as usize, connections: Default::default() })
             }
         });
         let programs = BTreeMap::from_iter(
             self.services.iter().map(|(name, (_, program))| (name.clone(), Arc::clone(program))),
         );
         let (node, shared) = (config.cluster.node_id, Arc::clone(&hosts));
-        let bytes_max = Memory::plan(config, memory_limit(), shards).of_queues();
+        let bytes_max = memory.of_queues();
         let make_host = move |shard| {
             let mut host = ShardHost::new(node, shard, shared.driver(shard), bytes_max);
             host.add(Box::new(Services::new(programs.clone())));
@@ -370,6 +390,15 @@ impl OnCores {
             site.io();
         }
         hosts.start(site, node.addresses.protocols.iter().map(SocketAddr::port).collect());
+        for topic in &self.topics {
+            let topic = service::replicated(topic.clone(), &config.cluster);
+            let (mut ready, create) = (node.ready.clone(), super::topic::create_declared(Arc::clone(site), topic));
+            site.spawn(async move {
+                if ready.wait_for(|ready| *ready).await.is_ok() {
+                    create.await;
+                }
+            });
+        }
         let create = |(name, (topic, _)): (&String, &(Topic, _))| {
             let (outcome, seen) =
                 watch::channel(Err(Error::new(ErrorKind::NotAvailable, "the node is not ready yet")));

@@ -1,9 +1,11 @@
 //! State shared by the API handles of one engine, such as its producers and consumers.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use highwater_shards::ids::{NodeId, ProducerEpoch, ProducerId};
 use highwater_shards::reactor::outside::Gate;
 use tokio::sync::{Notify, mpsc, watch};
@@ -14,7 +16,10 @@ use crate::client::Access;
 use crate::client::line::{Io, Line};
 use crate::control::forming::show;
 use crate::error::Failure;
-use crate::handle::{Error, ErrorKind, Result, block_on};
+use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
+use crate::kafka::api::Call;
+use crate::kafka::messages::coordinator::FindCoordinatorRequest;
+use crate::metadata::security::acl::Resource;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::offsets::InitProducerIdRequest;
 use crate::metadata::image::{Image, Topic};
@@ -48,17 +53,19 @@ pub(super) struct Far {
 pub(super) type Ask = (Option<String>, tokio::sync::oneshot::Sender<Result<()>>);
 
 impl Far {
-    pub fn look_up(&self, topic: Option<&str>) -> Result<()> {
-        let (done, outcome) = crate::handle::Pending::channel(Error::stopped);
+    pub fn look_up(&self, topic: Option<&str>) -> Pending<()> {
+        let (done, outcome) = Pending::channel(Error::stopped);
         // Without the task, `done` is dropped.
         let _ = self.asks.send((topic.map(str::to_owned), done));
-        outcome.wait()
+        outcome
     }
 }
 
 /// How long a connection to a node may take to open, and the creation of a topic.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 pub(super) const CHANGE_MAX: Duration = Duration::from_secs(30);
+/// How long a node may take to name a coordinator.
+const FIND_MAX: Duration = Duration::from_secs(5);
 
 impl fmt::Debug for Site {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -67,9 +74,8 @@ impl fmt::Debug for Site {
 }
 
 impl Site {
-    pub fn far(images: watch::Receiver<Arc<Image>>, far: Far) -> Self {
+    pub fn far(images: watch::Receiver<Arc<Image>>, far: Far, client: Client) -> Self {
         let (gates, defaults, alarm, io) = Default::default();
-        let client = Client { commands: mpsc::channel(1).0 };
         // No broker's id is that large.
         Self { node: NodeId(u32::MAX), images, gates, client, defaults, alarm, io, far: Some(far) }
     }
@@ -89,7 +95,55 @@ impl Site {
 
     /// Blocks until the metadata has the topic, if there is one. A node has all topics anyway.
     pub fn know(&self, topic: &str) -> Result<()> {
-        self.far.as_ref().map_or(Ok(()), |far| far.look_up(Some(topic)))
+        self.far.as_ref().map_or(Ok(()), |far| block_on(far.look_up(Some(topic))))
+    }
+
+    /// Like [`Self::know`], without blocking.
+    pub async fn learn(&self, topic: &str) -> Result<()> {
+        let Some(far) = &self.far else { return Ok(()) };
+        far.look_up(Some(topic)).await
+    }
+
+    /// Waits in any runtime.
+    pub fn sleep(&self, time: Duration) -> impl Future<Output = ()> + use<> {
+        let (done, elapsed) = tokio::sync::oneshot::channel::<()>();
+        self.alarm().after(time, move || drop(done));
+        elapsed.map(drop)
+    }
+
+    /// Returns the coordinator of a group or a transactional id, if it has one now.
+    pub async fn coordinator(self: &Arc<Self>, of: Resource<'_>) -> Result<Option<NodeId>> {
+        let (image, (_, key)) = (self.image(), of.parts());
+        let is_group = matches!(of, Resource::Group(_));
+        if let Some(slot) = if is_group { image.slot_of_group(key) } else { image.slot_of_transaction(key) } {
+            return Ok(slot.coordinator);
+        }
+        // This also creates the coordinators' topic. Version 3 is the last that asks for one key.
+        let find = FindCoordinatorRequest { key: key.to_owned(), key_type: i8::from(!is_group), ..Default::default() };
+        let denials = [ErrorCode::GroupAuthorizationFailed, ErrorCode::TransactionalIdAuthorizationFailed];
+        match self.call_any(1..=3, FIND_MAX, find).await {
+            Ok(told) if told.error_code == 0 => Ok(Some(NodeId(told.node_id.cast_unsigned()))),
+            Ok(told) if denials.map(ErrorCode::wire).contains(&told.error_code) => Err(Error::denied(key)),
+            _ => Ok(None),
+        }
+    }
+
+    /// Sends a request to this process's node, or without one to each node in turn until one answers.
+    pub async fn call_any<C: Call<Response: Send> + Clone + Send + 'static>(
+        self: &Arc<Self>,
+        versions: RangeInclusive<i16>,
+        timeout: Duration,
+        request: C,
+    ) -> Result<C::Response> {
+        let nodes = if self.far.is_some() { self.image().nodes.keys().copied().collect() } else { vec![self.node] };
+        let mut error = Error::new(ErrorKind::NotAvailable, "no node is known");
+        for node in nodes {
+            match self.line(node).call(versions.clone(), timeout, request.clone()).await {
+                Ok(response) => return Ok(response),
+                Err(why) => error = Error::from(why.failure).unknown(),
+            }
+        }
+        Err(error)
     }
 
     /// Notes that a leader may have changed. A node hears of that by itself.
@@ -179,6 +233,13 @@ impl Site {
         let is_ready = |image: &Arc<Image>| {
             image.topic(name).is_some_and(|topic| topic.partitions.iter().all(|p| p.leader.is_some()))
         };
+        if let Err(error) = self.learn(name).await
+            && error.kind() == ErrorKind::Denied
+        {
+            // A user may be allowed to create a topic, and not to see it.
+            return Ok(());
+        }
+        self.doubt_metadata();
         match images.wait_for(is_ready).await {
             Ok(_) => Ok(()),
             Err(_) => Err(Error::stopped()),

@@ -10,7 +10,7 @@ use futures_util::Stream;
 
 use super::events::News;
 use super::site::Site;
-use crate::handle::{Error, Pending, Result, block_on, block_on_for};
+use crate::handle::{Error, Pending, Result, wait_on, block_on_for};
 use crate::metadata::key_values::{KeyValues, StoreOp};
 use crate::metadata::request::{Reply, Request, Why};
 
@@ -140,7 +140,7 @@ impl<T> Upcoming<'_, T> {
     /// # Errors
     /// Fails if the engine has stopped.
     pub fn wait(self) -> Result<T> {
-        block_on(self)
+        wait_on(self)
     }
 
     /// Blocks this thread until the item is there, or returns `None` after `time`.

@@ -14,21 +14,21 @@ use highwater_services::keys::of_key;
 use highwater_shards::batch::{Attributes, BatchProducer, BatchWriter, HEADER_BYTES};
 use highwater_shards::ids::{NodeId, PartitionIndex, ProducerEpoch, ProducerId, Sequence};
 use highwater_shards::reactor::clock;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::group::Group;
 use super::record::{Record, Records};
+use super::rights::Rights;
 use super::site::Site;
 use crate::client::line::Line;
 use crate::handle::{Error, ErrorKind, Pending, Result};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
-use crate::kafka::messages::coordinator::FindCoordinatorRequest;
 use crate::kafka::messages::offsets::InitProducerIdRequest;
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use crate::kafka::messages::transactions::*;
-use crate::metadata::image::Image;
+use crate::metadata::security::acl::{Operation, Resource, ResourceType};
 
 const BYTES_MAX: usize = 32 << 20;
 /// How long a commit may take. The coordinator aborts it after that.
@@ -52,6 +52,7 @@ type Order = (Content, oneshot::Sender<Result<()>>);
 #[non_exhaustive]
 pub struct Transaction {
     site: Arc<Site>,
+    rights: Rights,
     content: Content,
     turn: u32,
     orders: mpsc::UnboundedSender<Order>,
@@ -64,21 +65,25 @@ impl fmt::Debug for Transaction {
 }
 
 impl Transaction {
-    pub(super) fn open(site: &Arc<Site>, id: &str) -> Pending<Self> {
+    pub(super) fn open(site: &Arc<Site>, id: &str, rights: Rights) -> Pending<Self> {
+        if let Err(error) = rights.check(site, Operation::Write, Resource::TransactionalId(id)) {
+ return Pending::ready(Err(error));
+}
         let (done, opened) = Pending::channel(Error::stopped);
-        let (lines, sequences) = Default::default();
+        let (lines, coordinators, sequences) = Default::default();
         let mut writer = Writer {
             site: Arc::clone(site),
             id: id.to_owned(),
             producer: (-1, -1),
             is_clean: false,
             lines,
+            coordinators,
             sequences,
         };
         site.spawn(async move {
             let (orders, mut queue) = mpsc::unbounded_channel::<Order>();
             let handle =
-                Self { site: Arc::clone(&writer.site), content: Content::default(), turn: 0, orders };
+                Self { site: Arc::clone(&writer.site), rights, content: Content::default(), turn: 0, orders };
             // Nobody may be waiting, here and below.
             let _ = done.send(writer.begin_anew(Instant::now() + COMMIT_MAX).await.map(|()| handle));
             while let Some((content, done)) = queue.recv().await {
@@ -94,6 +99,10 @@ impl Transaction {
     /// When there is no such topic or partition, the record is too large for it, or the transaction has 32 MiB. The
     /// transaction stays as it was.
     pub fn publish(&mut self, topic: &str, record: Record<'_>) -> Result<()> {
+        self.rights.check(&self.site, Operation::Write, Resource::Topic(topic))?;
+        if self.site.partitions(topic) == 0 {
+ self.site.know(topic)?;
+}
         let image = self.site.image();
         let found = image.topic(topic).ok_or_else(|| Error::no_topic(topic))?;
         let (count, len, batch_bytes_max) =
@@ -154,6 +163,8 @@ struct Writer {
     /// Whether no transaction is open, and `sequences` is right.
     is_clean: bool,
     lines: BTreeMap<NodeId, Line>,
+    /// What a process without a node has been told, until a request fails.
+    coordinators: Mutex<BTreeMap<(ResourceType, String), Option<NodeId>>>,
     sequences: BTreeMap<(Arc<str>, u32), u32>,
 }
 
@@ -319,12 +330,21 @@ impl Writer {
         self.ask(To::Group(&group_id), 3, request, until, code).await.map(drop)
     }
 
-    fn node_of(&self, to: To<'_>, image: &Image) -> Option<NodeId> {
-        match to {
-            To::Transactions => image.slot_of_transaction(&self.id)?.coordinator,
-            To::Group(group) => image.slot_of_group(group)?.coordinator,
-            To::Leader(topic, index) => image.topic(topic)?.partition(PartitionIndex(index))?.leader,
+    async fn node_of(&self, to: To<'_>) -> Result<Option<NodeId>> {
+        let of = match to {
+            To::Transactions => Resource::TransactionalId(&self.id),
+            To::Group(group) => Resource::Group(group),
+            To::Leader(topic, index) => {
+                return Ok(self.site.image().topic(topic).and_then(|topic| topic.partition(PartitionIndex(index))?.leader));
+            }
+        };
+        let (kind, name) = of.parts();
+        let mut known = self.coordinators.lock().await;
+        let node = known.entry((kind, name.to_owned())).or_default();
+        if node.is_none() || self.site.far.is_none() {
+            *node = self.site.coordinator(of).await?;
         }
+        Ok(*node)
     }
 
     /// Repeats a request until it succeeds, fails for good, or it is `until`. All of them may come twice.
@@ -338,7 +358,7 @@ impl Writer {
     ) -> Result<C::Response> {
         let failed = |kind, why: &str| Error::new(kind, format!("transactional id {:?}: {why}", self.id));
         loop {
-            let why = match self.node_of(to, &self.site.image()).and_then(|node| self.lines.get(&node)) {
+            let why = match self.node_of(to).await?.and_then(|node| self.lines.get(&node)) {
                 Some(line) => match line.call(version..=version, 2 * REQUEST_MAX, request.clone()).await {
                     Ok(response) => {
                         match ErrorCode::ALL.iter().find(|code| code.wire() == code_of(&response)) {
@@ -346,6 +366,9 @@ impl Writer {
                             Some(code) if is_passing(*code) => format!("{code:?}"),
                             Some(ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch) => {
                                 return Err(failed(ErrorKind::Invalid, "another writer has opened it since"));
+                            }
+                            Some(code @ (ErrorCode::TopicAuthorizationFailed | ErrorCode::GroupAuthorizationFailed | ErrorCode::TransactionalIdAuthorizationFailed)) => {
+                                return Err(failed(ErrorKind::Denied, &format!("{code:?}")));
                             }
                             code => {
                                 return Err(failed(
@@ -357,14 +380,10 @@ impl Writer {
                     }
                     Err(why) => why.failure.message,
                 },
-                None => {
-                    // This creates the topic of transactions, if there is none yet.
-                    let find =
-                        FindCoordinatorRequest { key: self.id.clone(), key_type: 1, ..Default::default() };
-                    let _ = self.lines[&self.site.node].call(1..=3, REQUEST_MAX, find).await;
-                    "there is no leader or coordinator".into()
-                }
+                None => "there is no leader or coordinator".into(),
             };
+            self.coordinators.lock().await.clear();
+            self.site.doubt_metadata();
             if self.site.has_stopped() {
                 return Err(Error::stopped());
             }

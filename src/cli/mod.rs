@@ -1,6 +1,6 @@
 //! The command line of the `highwater` program. `docs/operate.md` is its manual.
 //!
-//! This code runs on the main thread, before the node's cores start. `main` calls [`Cli::parse`] and executes the
+//! This code runs on the main thread, before the node's cores start. [`run`] calls [`Cli::parse`] and executes the
 //! resulting [`Command`]. Without a subcommand, `highwater` runs `serve`.
 //!
 //! Each command is implemented in the file or folder of the same name. The commands share these modules:
@@ -32,6 +32,7 @@ mod output;
 mod partition;
 mod patience;
 mod planning;
+mod program;
 mod progress;
 mod rotation;
 mod serve;
@@ -57,6 +58,7 @@ pub use self::docs::{CompletionArgs, ManArgs, VersionArgs};
 pub use self::group::args::{GroupArgs, GroupCommand, ResetArgs};
 pub use self::log_inspect::args::{InspectArgs, LogCommand};
 pub use self::partition::PartitionCommand;
+pub use self::program::run;
 pub use self::serve::{Overrides, ServeArgs};
 pub use self::service::ServiceCommand;
 pub use self::supervisor::{Stop, Supervisor};

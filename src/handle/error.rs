@@ -51,6 +51,10 @@ pub enum ErrorKind {
     Evicted,
     /// A partition of a service stands still until an operator acts. The message says how.
     ServiceStopped,
+    /// The connection of a session is closed.
+    Disconnected,
+    /// An error of your program; see [`Error::other`].
+    Other,
 }
 
 /// Whether a failed write may have reached the log.
@@ -65,6 +69,12 @@ pub enum Outcome {
 impl Error {
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, outcome: Outcome::NotWritten, message: message.into(), leader: None }
+    }
+
+    /// Wraps an error of your program. Call it in `impl From<YourError> for highwater::Error`, and `?` ends a
+    /// session with your error.
+    pub fn other(error: impl std::fmt::Display) -> Self {
+        Self::new(ErrorKind::Other, error.to_string())
     }
 
     pub(crate) fn unknown(self) -> Self {

@@ -57,9 +57,9 @@ impl<T> Pending<T> {
     /// Blocks this thread until the operation completes.
     ///
     /// # Errors
-    /// Returns the operation's error if it fails.
+    /// Returns the operation's error if it fails. On one of the node's cores, this fails instead of blocking.
     pub fn wait(self) -> Result<T> {
-        block_on(self.0)
+        wait_on(self.0)
     }
 
     /// Blocks this thread until the operation completes, but for at most `time`. Returns `None` on a timeout, and the
@@ -127,6 +127,17 @@ impl Signal {
 /// work that `future` waits for.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     run(future, SPIN, None).expect("without a limit there is an outcome")
+}
+
+/// Blocks like `block_on`, except on the thread of a shard, which may be the one that has to do the work.
+pub(crate) fn wait_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    #[cfg(feature = "node")]
+    if highwater_shards::reactor::outside::is_shard_thread() {
+        let words = "`.wait()` would block one of the node's cores: use `.await` there";
+        let refusal = || Err(Error::new(super::ErrorKind::Invalid, words).unknown());
+        return run(future, Duration::ZERO, Some(Instant::now())).unwrap_or_else(refusal);
+    }
+    block_on(future)
 }
 
 /// Blocks like `block_on`, but returns `None` if `future` does not complete within `time`.

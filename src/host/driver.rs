@@ -2,7 +2,7 @@
 
 use highwater_metadata::image::Image;
 use highwater_shards::ids::{NodeId, PartitionId};
-use highwater_shards::mail::{Answer, Op, ReplyTo, Token};
+use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::time::Instant;
 
 use crate::snapshots::SnapshotJob;
@@ -14,8 +14,6 @@ pub enum HostMail {
     Answer(Token, Answer),
     /// A job of the partition has a result. All shards get this, because the partition may have moved.
     JobProgress(PartitionId),
-    /// Passes [`Answer::Readable`] to a session of this shard.
-    WakeSession(ReplyTo),
 }
 
 /// No method may block.

@@ -223,7 +223,6 @@ impl ShardHost {
                     }
                 }
             }
-            HostMail::WakeSession(to) => port.outputs.push_back(HostOutput::Answer(to, Answer::Readable)),
         }
     }
 

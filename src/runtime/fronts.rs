@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use highwater_host::ShardHost;
-use highwater_shards::front::{Act, Certified, ClientCertificate, Cx, Front, Throttles};
+use highwater_shards::front::{Act, Certified, ClientCertificate, Cx, Duplex, DuplexEvent, Front, Throttles};
 use highwater_shards::handoff::Packed;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
-use highwater_shards::stats::{FrontStats, LoginStats};
+use highwater_shards::stats::{FrontStats, LoginStats, ProtocolStats};
 use highwater_shards::time::Instant;
 
 use crate::kafka::{Kafka, Session as KafkaSession};
@@ -74,7 +74,10 @@ impl Protocol {
 trait Own {
     fn is_raw(&self) -> bool;
     fn has_tls(&self) -> bool;
-    fn pushes(&self) -> bool;
+    fn duplex(&self) -> Option<Duplex>;
+    fn on_duplex(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, event: DuplexEvent);
+    fn on_knock(&mut self, wake: &mut dyn FnMut(ConnId));
+    fn protocols(&self) -> Vec<ProtocolStats>;
     fn on_certified(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, certified: &Certified);
     fn on_view(&mut self, now: Instant, view: &Arc<Image>);
     fn on_lease(&mut self, until: Instant);
@@ -108,8 +111,20 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
         self.front.has_tls(0)
     }
 
-    fn pushes(&self) -> bool {
-        self.front.pushes(0)
+    fn duplex(&self) -> Option<Duplex> {
+        self.front.duplex(0)
+    }
+
+    fn on_duplex(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, event: DuplexEvent) {
+        call(cx, &mut self.acts, |cx| self.front.on_duplex(cx, session_of::<F>(session), event));
+    }
+
+    fn on_knock(&mut self, wake: &mut dyn FnMut(ConnId)) {
+        self.front.on_knock(wake);
+    }
+
+    fn protocols(&self) -> Vec<ProtocolStats> {
+        self.front.protocols()
     }
 
     fn on_certified(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, certified: &Certified) {
@@ -309,9 +324,22 @@ impl Front for Fronts {
         self.own.iter_mut().for_each(|own| own.on_moved(partition, from, to));
     }
 
-    fn pushes(&self, listener: u8) -> bool {
-        let own = listener.checked_sub(self.kafka_listeners).and_then(|own| self.own.get(usize::from(own)));
-        own.is_some_and(|own| own.pushes())
+    fn duplex(&self, listener: u8) -> Option<Duplex> {
+        self.own.get(usize::from(listener.checked_sub(self.kafka_listeners)?))?.duplex()
+    }
+
+    fn on_duplex(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, event: DuplexEvent) {
+        if let Session::Own(own, session) = session {
+            self.own[*own].on_duplex(cx, &mut **session, event);
+        }
+    }
+
+    fn on_knock(&mut self, wake: &mut dyn FnMut(ConnId)) {
+        self.own.iter_mut().for_each(|own| own.on_knock(wake));
+    }
+
+    fn protocols(&self) -> Vec<ProtocolStats> {
+        self.own.iter().flat_map(|own| own.protocols()).collect()
     }
 
     fn may_move(&self, conn: ConnId, session: &Session) -> bool {

@@ -42,6 +42,7 @@ mod own_files;
 mod partitions;
 mod peers;
 mod process;
+mod protocols;
 mod queues;
 mod quorum;
 mod rack;

@@ -6,6 +6,7 @@
 
 #![expect(clippy::disallowed_types, reason = "driver: a lock for the start and the end of visitors")]
 
+use std::cell::Cell;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -23,6 +24,14 @@ pub(super) const OUTSIDE: ShardId = ShardId::OUTSIDE;
 
 /// Maximum number of messages from other threads that a shard handles per event loop iteration.
 const TURN_MAX: usize = 1024;
+
+thread_local!(static SHARDS_HERE: Cell<usize> = const { Cell::new(0) });
+
+/// Whether a shard of any node runs on the calling thread, which therefore must not block.
+#[doc(hidden)]
+pub fn is_shard_thread() -> bool {
+    SHARDS_HERE.get() > 0
+}
 
 /// Receives the results of operations that another thread submitted through a `Visitor`. The methods run on a shard's
 /// thread, so they must return quickly and never block.
@@ -181,8 +190,15 @@ pub(super) struct Visitors {
     inside: Map<ConnId, Arc<dyn Answers>>,
 }
 
+impl Drop for Visitors {
+    fn drop(&mut self) {
+        SHARDS_HERE.set(SHARDS_HERE.get().saturating_sub(1));
+    }
+}
+
 impl Visitors {
     pub fn new(gate: Gate) -> Self {
+        SHARDS_HERE.set(SHARDS_HERE.get() + 1);
         gate.0.thread.get_or_init(|| std::thread::current().id());
         Self { gate, inside: Map::default() }
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::handoffs::relayed;
 use super::pull::Pull;
 use super::{CONTROL, ClientInput, Output, Shard, Stop, Timer};
-use crate::front::{Act, Certified, CloseReason, Cx, Front};
+use crate::front::{Act, Certified, CloseReason, Cx, DuplexEvent, Front};
 use crate::host::{Completion, GuestId, HostInput};
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, PartitionError, ReplyTo, ShardMail, ToControl, Token};
@@ -49,6 +49,8 @@ pub(super) struct Client<F: Front> {
     /// holds only frames that were already read.
     pub waiting: VecDeque<Bytes>,
     receiving: bool,
+    /// Whether the end of the client's input follows `waiting`.
+    is_end_waiting: bool,
     pub closing: bool,
     pub pull: Pull,
 }
@@ -56,7 +58,7 @@ pub(super) struct Client<F: Front> {
 impl<F: Front> Client<F> {
     pub fn new(peer: SocketAddr, closing: bool) -> Self {
         let (session, certificate, waiting, pull) = (None, None, VecDeque::new(), Pull::default());
-        Self { peer, session, certificate, unsent_bytes: 0, waiting, receiving: true, closing, pull }
+        Self { peer, session, certificate, unsent_bytes: 0, waiting, receiving: true, is_end_waiting: false, closing, pull }
     }
 }
 
@@ -122,11 +124,22 @@ impl<F: Front> Shard<F> {
                     assert!(bytes <= client.unsent_bytes, "no more can have been sent than was given");
                     client.unsent_bytes -= bytes;
                     self.clients.unsent_bytes -= bytes;
-                    self.go_on(conn);
+                    match self.front.duplex(conn.listener()) {
+                        Some(_) => self.tell_duplex(conn, DuplexEvent::Sent(bytes)),
+                        None => self.go_on(conn),
+                    }
                 }
             }
             ClientInput::Closed { conn, reason } => self.on_closed(conn, reason),
         }
+    }
+
+    pub(super) fn tell_duplex(&mut self, conn: ConnId, event: DuplexEvent) {
+        match self.clients.by_id.get_mut(&conn) {
+            Some(client) if event == DuplexEvent::InputEnded => client.is_end_waiting = true,
+            _ => self.with_session(conn, |front, cx, session| front.on_duplex(cx, session, event)),
+        }
+        self.go_on(conn);
     }
 
     fn on_opened(&mut self, conn: ConnId, peer: SocketAddr) {
@@ -184,6 +197,7 @@ impl<F: Front> Shard<F> {
     fn on_frame(&mut self, conn: ConnId, frame: Bytes) {
         if conn == ConnId::INSIDE {
             self.tell_host(HostInput::Wake);
+            self.front.on_knock(&mut |conn| self.replicas.answers.push_back((conn, Token(0), Answer::Readable)));
         } else {
             self.replicas.stats.frames += 1;
             self.replicas.stats.bytes_received += frame.len() as u64 + 4;
@@ -204,6 +218,11 @@ impl<F: Front> Shard<F> {
             let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
             if may && let Some(frame) = client.waiting.pop_front() {
                 self.with_session(conn, |front, cx, session| front.on_frame(cx, session, frame));
+                continue;
+            }
+            if client.is_end_waiting && client.waiting.is_empty() && client.session.is_some() {
+                client.is_end_waiting = false;
+                self.with_session(conn, |front, cx, session| front.on_duplex(cx, session, DuplexEvent::InputEnded));
                 continue;
             }
             if client.receiving != may && !client.closing {
@@ -345,14 +364,6 @@ impl<F: Front> Shard<F> {
 
     fn send(&mut self, conn: ConnId, parts: Vec<Bytes>) {
         let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
-        let share = if self.clients.unsent_bytes > self.memory.answers_bytes_max { 0 } else { 2 };
-        if client.unsent_bytes > share * self.config.unsent_bytes_max.min(usize::MAX / 2)
-            && self.front.pushes(conn.listener())
-            && !std::mem::replace(&mut client.closing, true)
-        {
-            client.waiting.clear();
-            self.outputs.push_back(Output::Close { conn, flush: false, reason: CloseReason::Idle });
-        }
         if !client.closing {
             let bytes = parts.iter().map(Bytes::len).sum::<usize>();
             client.unsent_bytes += bytes;
@@ -366,7 +377,8 @@ impl<F: Front> Shard<F> {
         if !client.closing {
             client.closing = true;
             client.waiting.clear();
-            self.outputs.push_back(Output::Close { conn, flush: true, reason });
+            let flush = reason != CloseReason::Idle || self.front.duplex(conn.listener()).is_none();
+            self.outputs.push_back(Output::Close { conn, flush, reason });
         }
     }
 

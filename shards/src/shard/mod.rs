@@ -33,7 +33,7 @@ pub use look::ReplicaLook;
 #[doc(hidden)]
 pub use replicas::Fairness;
 
-use crate::front::{Certified, ClientCertificate, Front};
+use crate::front::{Certified, ClientCertificate, Duplex, DuplexEvent, Front};
 use crate::handoff::{Homes, Report, Traveller};
 use crate::host::{Completion, GuestId, HostInput};
 use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId};
@@ -106,6 +106,16 @@ pub trait Machine {
         let _ = listener;
         false
     }
+
+    /// See [`Front::duplex`].
+    #[doc(hidden)]
+    fn duplex(&self, _listener: u8) -> Option<Duplex> {
+        None
+    }
+
+    /// Handles the end of one direction of such a listener's connection.
+    #[doc(hidden)]
+    fn on_duplex(&mut self, _: Instant, _: ConnId, _: DuplexEvent) {}
 
     /// Returns whether the driver should open an in-process client session for the program that embeds the engine. See
     /// [`Front::has_inside`].
@@ -596,6 +606,7 @@ impl<F: Front> Shard<F> {
             repair: self.replication.repair_stats(&self.replicas),
             front: self.front.stats(),
             logins: self.front.logins(),
+            protocols: self.front.protocols(),
             ..self.replicas.snapshot()
         }
     }
@@ -618,6 +629,15 @@ impl<F: Front> Machine for Shard<F> {
 
     fn on_certified(&mut self, conn: ConnId, certified: Certified) {
         self.certify(conn, certified);
+    }
+
+    fn duplex(&self, listener: u8) -> Option<Duplex> {
+        self.front.duplex(listener)
+    }
+
+    fn on_duplex(&mut self, now: Instant, conn: ConnId, event: DuplexEvent) {
+        (self.replicas.now, self.replication.now) = (now, now);
+        self.tell_duplex(conn, event);
     }
 
     fn has_inside(&self) -> bool {

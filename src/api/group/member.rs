@@ -18,7 +18,7 @@ use crate::handle::{Error, ErrorKind, Result};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::consumer_heartbeat::{ConsumerGroupHeartbeatRequest, TopicPartitions};
-use crate::kafka::messages::coordinator::FindCoordinatorRequest;
+use crate::metadata::security::acl::Resource;
 use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
     OffsetFetchRequestGroup, OffsetFetchRequestTopics,
@@ -107,6 +107,9 @@ fn check(code: i16, message: Option<&str>) -> Result<(), Refused> {
         }
         Some(E::StaleMemberEpoch) => Err(Refused::Behind),
         Some(E::UnknownMemberId | E::FencedMemberEpoch) => Err(Refused::Gone),
+        Some(E::GroupAuthorizationFailed | E::TopicAuthorizationFailed) => {
+            Err(Refused::Final(Error::new(ErrorKind::Denied, "no ACL allows this user to read the group and its topic")))
+        }
         _ => {
             let why = message.map_or_else(|| format!("error {code} of the coordinator"), str::to_owned);
             Err(Refused::Final(Error::new(ErrorKind::Invalid, why)))
@@ -258,15 +261,11 @@ impl Member {
         versions: RangeInclusive<i16>,
         request: C,
     ) -> Result<C::Response, Refused> {
-        let line = match (&mut self.coordinator, self.site.image().slot_of_group(&self.group)) {
-            (Some(line), _) => line,
-            (none, Some(slot)) => none.insert(self.site.line(slot.coordinator.ok_or(Refused::Elsewhere)?)),
-            (_, None) => {
-                // This request creates the offsets topic. Version 3 is the last that asks for one group.
-                let asked =
-                    FindCoordinatorRequest { key: self.group.clone(), ..FindCoordinatorRequest::default() };
-                self.site.line(self.site.node).call(1..=3, TIMEOUT, asked).await?;
-                return Err(Refused::Elsewhere);
+        let line = match &mut self.coordinator {
+            Some(line) => line,
+            none => {
+                let node = self.site.coordinator(Resource::Group(&self.group)).await.map_err(Refused::Final)?;
+                none.insert(self.site.line(node.ok_or(Refused::Elsewhere)?))
             }
         };
         Ok(line.call(versions, self.timeout + ANSWER_GRACE, request).await?)

@@ -17,7 +17,7 @@ use super::consumer::{Consumer, ConsumerBuilder, Start};
 use super::record::{Readers, Records};
 use super::site::Site;
 use crate::entropy::entropy;
-use crate::handle::{Error, ErrorKind, Pending, Result, block_on, block_on_for, until_stopped};
+use crate::handle::{Error, ErrorKind, Pending, Result, wait_on, block_on_for, until_stopped};
 use crate::metadata::cluster_id::ClusterId;
 
 /// A builder for joining a [`Group`].
@@ -260,7 +260,7 @@ impl NextEvent<'_> {
     /// # Errors
     /// When the coordinator refuses this member, and as [`Next::wait`](crate::api::Next::wait) does.
     pub fn wait(self) -> Result<GroupEvent> {
-        block_on(self)
+        wait_on(self)
     }
 
     /// Blocks this thread until there is an event, or returns `None` after `time`.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crossbeam_queue::SegQueue;
 
 use crate::api::gathering::Interest;
-use crate::handle::{Result, block_on, block_on_for};
+use crate::handle::{Result, wait_on, block_on_for};
 
 /// Where a record was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,7 +74,7 @@ impl Delivery {
     /// Returns the error of a failed write. [`Error::outcome`](crate::api::Error::outcome) shows whether the record may
     /// still be in the log.
     pub fn wait(self) -> Result<Placed> {
-        block_on(self)
+        wait_on(self)
     }
 
     /// Blocks this thread until the record is acknowledged, or returns `None` after `time`.

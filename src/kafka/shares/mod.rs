@@ -98,6 +98,17 @@ fn replied(answer: &Answer) -> (wire::Reply, Bytes) {
     }
 }
 
+/// Whether a client's call holds no more memory, and for no longer, than a share fetch could.
+fn is_bounded(call: &Call<'_>) -> bool {
+    const TAKE_BYTES_MAX: u32 = 8 << 20;
+    const WATCH_MS_MAX: u32 = 5000;
+    match call.verb {
+        Verb::Take(want) => want.bytes <= TAKE_BYTES_MAX,
+        Verb::Watch(ms) => ms <= WATCH_MS_MAX,
+        _ => true,
+    }
+}
+
 /// Returns where a call goes that has come in a Produce request, if the sender may make it.
 pub(super) fn admit(
     kafka: &Kafka,
@@ -110,7 +121,7 @@ pub(super) fn admit(
     let is_readable = header.v.flexible && bytes.len() <= CALL_BYTES_MAX;
     let call = is_readable.then(|| Call::decode(&bytes)).flatten().ok_or(ErrorCode::InvalidRecord)?;
     kafka.authorize(image, header, Operation::Read, Resource::Group(call.group))?;
-    if header.conn.listener() != ConnId::NODES && !matches!(call.verb, Verb::Revive(_)) {
+    if header.conn.listener() != ConnId::NODES && !is_bounded(&call) {
         return Err(ErrorCode::InvalidRecord);
     }
     let index = PartitionIndex(index.cast_unsigned());

@@ -10,6 +10,7 @@ mod certificates;
 mod lag;
 mod peers;
 pub(super) mod queues;
+mod protocols;
 mod repair;
 mod replication;
 
@@ -491,6 +492,7 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
     }
     replication::render(out, &up);
     repair::render(out, &up);
+    protocols::render(out, &up);
     let name = "highwater_connections_closed_total";
     out.family(name, Kind::Counter, "Client connections closed, by reason.");
     for (shard, stats) in &up {

@@ -458,6 +458,8 @@ fn the_manual_lists_every_metric() {
         Snapshot { raft: Some(raft()), net: Some(net()), certificates: vec![certificate], ..snapshot() };
     snapshot.control.groups.offsets = 1;
     let shard = snapshot.shards[0].1.as_mut().unwrap();
+    shard.protocols = vec![Default::default()];
+    shard.protocols[0].events.push(("opened", 1));
     shard.logins = vec![LoginStats { mechanism: "PLAIN", accepted: 1, failed: 0 }];
     shard.flush_latency = latencies(&[100]);
     shard.turn_times = latencies(&[100]);

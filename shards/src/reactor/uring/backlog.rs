@@ -33,6 +33,7 @@ impl Backlog {
             Event::Client(ClientInput::Closed { conn, .. }) | Event::Peer(PeerInput::Closed { conn, .. }) => {
                 (*conn, 0)
             }
+            Event::Duplex(conn, _) => (*conn, 0),
             _ => return self.small.push_back(event),
         };
         if len < BULK && !self.waiting.contains_key(&conn) {

@@ -22,7 +22,7 @@ use super::ring::{Kind, Operation, Ring, SLOT_BITS, SocketCall, Tag, share_of_tu
 use super::send::SendQueue;
 use super::tls::Layer;
 use crate::frame::{Body, FrameAssembler, FrameError};
-use crate::front::{Certified, CloseReason};
+use crate::front::{Certified, CloseReason, Duplex, DuplexEvent};
 use crate::ids::ConnId;
 use crate::reactor::places::Place;
 use crate::shard::{ClientInput, Input, Machine, PeerInput};
@@ -38,6 +38,7 @@ pub(super) enum Event {
     Client(ClientInput),
     Peer(PeerInput),
     Certificate(ConnId, Certified),
+    Duplex(ConnId, DuplexEvent),
 }
 
 impl Event {
@@ -50,6 +51,7 @@ impl Event {
             Self::Client(input) => machine.handle(now, Input::Client(input)),
             Self::Peer(input) => machine.handle(now, Input::Peer(input)),
             Self::Certificate(conn, certificate) => machine.on_certified(conn, certificate),
+            Self::Duplex(conn, event) => machine.on_duplex(now, conn, event),
         }
     }
 }
@@ -135,6 +137,9 @@ pub(super) struct Conn {
     /// The bytes reserved for the incoming frame from the shard's memory budget ([`Intake`]).
     pub reserved: usize,
     pub send: SendQueue,
+    pub duplex: Option<Duplex>,
+    /// Whether the client of a duplex connection has sent its last byte.
+    pub has_input_ended: bool,
     pub tls: Option<Box<Layer>>,
     /// The `Opened` event, held back until the TLS handshake completes.
     pub opening: Option<Box<Event>>,
@@ -176,6 +181,11 @@ impl Conn {
         }
     }
 
+    /// Whether the connection stays open when one of its directions ends.
+    pub fn outlives_hang_up(&self) -> bool {
+        self.duplex.is_some() && self.opening.is_none() && self.closing.is_none()
+    }
+
     pub fn address(&self) -> Option<SocketAddr> {
         address_of(&self.socket)
     }
@@ -209,7 +219,7 @@ impl Conn {
         intake: &mut Intake,
         events: &mut Vec<Event>,
     ) -> Result<(), Broken> {
-        if self.closing.is_some() {
+        if self.closing.is_some() || self.has_input_ended {
             return Ok(());
         }
         let Some(mut tls) = self.tls.take() else { return self.take_in_plain(bytes, intake, events) };

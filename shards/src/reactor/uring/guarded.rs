@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::front::{Certified, ClientCertificate};
+use crate::front::{Certified, ClientCertificate, Duplex, DuplexEvent};
 use crate::handoff::Traveller;
 use crate::ids::{ConnId, ShardId};
 use crate::observation::Observation;
@@ -92,6 +92,14 @@ impl<M: Machine> Machine for Guarded<M> {
 
     fn is_raw(&self, listener: u8) -> bool {
         self.ask(|machine| machine.is_raw(listener)).unwrap_or(false)
+    }
+
+    fn duplex(&self, listener: u8) -> Option<Duplex> {
+        self.ask(|machine| machine.duplex(listener))?
+    }
+
+    fn on_duplex(&mut self, now: Instant, conn: ConnId, event: DuplexEvent) {
+        self.tell(|machine| machine.on_duplex(now, conn, event));
     }
 
     fn has_inside(&self) -> bool {

@@ -32,7 +32,7 @@ use super::ring::{Completion, Ring, SLOT_BITS, Tag, is_transient};
 use super::send::SendQueue;
 use super::tls::{Layer, wipe_stack};
 use crate::frame::{FrameAssembler, FrameError, foreign_protocol};
-use crate::front::CloseReason;
+use crate::front::{CloseReason, Duplex, DuplexEvent};
 use crate::ids::ConnId;
 use crate::reactor::handover::Adopted;
 use crate::reactor::places::{Place, Places};
@@ -97,6 +97,7 @@ pub(super) struct Entrance {
     /// Whether the client's bytes are passed on without being split into frames.
     pub is_raw: bool,
     pub has_tls: bool,
+    pub duplex: Option<Duplex>,
 }
 
 struct Slot {
@@ -227,7 +228,7 @@ impl Links {
     /// Takes over a connection on which another node sends client requests to this shard.
     pub fn adopt_client(&mut self, now: Instant, socket: OwnedFd, tls: Option<&Tls>) {
         let peer = address_of(&socket).unwrap_or(NO_ADDRESS);
-        let at = Entrance { listener: ConnId::NODES, is_raw: false, has_tls: tls.is_some() };
+        let at = Entrance { listener: ConnId::NODES, is_raw: false, has_tls: tls.is_some(), duplex: None };
         match prepare(&socket, tls) {
             Ok(tls) => self.add_client(now, at, socket, peer, tls),
             Err(why) => self.refuse(now, peer, &why),
@@ -249,7 +250,7 @@ impl Links {
         peer: SocketAddr,
         tls: Option<Box<Layer>>,
     ) {
-        let Entrance { listener, is_raw, .. } = at;
+        let Entrance { listener, is_raw, duplex, .. } = at;
         let clients = self.open() - self.peers();
         let max = self.config.connections_max as usize;
         if clients >= max || self.open() >= 1 << SLOT_BITS {
@@ -270,7 +271,9 @@ impl Links {
             false => FrameAssembler::new(self.config.frame_bytes_max),
         };
         let (slot, conn) = self.put(now, socket, Whose::Client, listener, frames, Some(place));
-        self.idle.set(slot, now + self.config.connection_idle);
+        self.slots[slot as usize].conn.as_mut().expect("it was just put there").duplex = duplex;
+        let own_idle = duplex.and_then(|duplex| duplex.idle).unwrap_or(Duration::MAX);
+        self.idle.set(slot, now + own_idle.min(self.config.connection_idle));
         self.announce(now, conn, Event::Client(ClientInput::Opened { conn, peer }), tls);
     }
 
@@ -331,6 +334,8 @@ impl Links {
             bulky: false,
             reserved: 0,
             send: SendQueue::default(),
+            duplex: None,
+            has_input_ended: false,
             tls: None,
             opening: None,
             closing: None,
@@ -417,10 +422,12 @@ impl Links {
         while let Some(slot) = self.idle.pop_due(now) {
             let conn = self.slots[slot as usize].conn.as_ref().expect("a free slot has no deadline");
             let is_in_the_way = conn.reserved > 0 && self.intake.is_short();
-            let idle_max = if is_in_the_way { STALL_MAX } else { self.config.connection_idle };
+            let usual = self.config.connection_idle;
+            let own = conn.duplex.and_then(|duplex| duplex.idle).filter(|own| conn.closing.is_none() || *own < usual);
+            let idle_max = if is_in_the_way { STALL_MAX } else { own.unwrap_or(usual) };
             let deadline = conn.moved_at + idle_max;
             if deadline > now {
-                let look_again = if conn.reserved > 0 { now + STALL_MAX } else { deadline };
+                let look_again = now + if conn.reserved > 0 { STALL_MAX } else { usual };
                 self.idle.set(slot, deadline.min(look_again));
             } else {
                 self.begin_close(ring, slot, Closing { reason: CloseReason::Idle, flush: false });
@@ -483,8 +490,14 @@ impl Links {
     }
 
     fn on_broken(&mut self, ring: &mut Ring, now: Instant, slot: u32, broken: Broken) {
-        let conn = self.slots[slot as usize].conn.as_ref().expect("only a connection breaks");
+        let conn = self.slots[slot as usize].conn.as_mut().expect("only a connection breaks");
         let closing = match broken {
+            Broken::Ended if conn.outlives_hang_up() => {
+                conn.has_input_ended = true;
+                conn.stop_receiving(ring);
+                self.intake.release(&mut conn.reserved);
+                return self.events.push(Event::Duplex(conn.id, DuplexEvent::InputEnded));
+            }
             Broken::Ended => Closing { reason: CloseReason::Peer, flush: false },
             Broken::Frame(error) => {
                 if matches!(error, FrameError::TooLarge { announced, .. } if foreign_protocol(announced).is_none())
@@ -536,6 +549,10 @@ impl Links {
         } else if taken > 0 {
             conn.sent(now, taken, &mut self.events);
             self.counters.sent(conn, taken);
+        } else if !is_transient(-c.result) && conn.outlives_hang_up() {
+            // The kernel may still hold frames of the client.
+            conn.send.clear();
+            self.events.push(Event::Duplex(conn.id, DuplexEvent::OutputBroken));
         } else if !is_transient(-c.result) {
             self.begin_close(ring, slot, Closing { reason: CloseReason::Peer, flush: false });
         }
@@ -579,6 +596,7 @@ impl Links {
                 }
             } else if conn.receive_on
                 && !conn.is_held
+                && !conn.has_input_ended
                 && matches!(conn.recv, Recv::None)
                 && !conn.waits_for_handshake()
             {

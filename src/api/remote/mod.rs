@@ -1,5 +1,7 @@
 //! The handles in a process without a node. They work on metadata that is asked of the cluster's Kafka port.
 
+pub(super) mod changes;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,10 +12,11 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use super::service::{Service, ServiceHandle};
 use super::site::{Ask, Far, Site};
-use super::{ConsumerBuilder, ProducerBuilder};
+use super::rights::Rights;
+use super::{ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, topic};
 use crate::client::line::{Dial, Line};
 use crate::client::{Access, Client, Login};
-use crate::handle::{Error, ErrorKind, Result};
+use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
 use crate::metadata::image::{Endpoint, Image, NodeInfo, PartitionState, Topic};
@@ -67,8 +70,9 @@ impl RemoteBuilder {
         let (images, seen) = watch::channel(Arc::default());
         let (asks, asked) = mpsc::unbounded_channel();
         let stale = Arc::new(Notify::new());
-        let site =
-            Arc::new(Site::far(seen, Far { access: self.access.clone(), stale: Arc::clone(&stale), asks }));
+        let (commands, requests) = mpsc::channel(1);
+        let far = Far { access: self.access.clone(), stale: Arc::clone(&stale), asks };
+        let site = Arc::new(Site::far(seen, far, super::Client { commands }));
         let io = site
             .io()
             .ok_or_else(|| Error::new(ErrorKind::Environment, "the client cannot start its thread"))?;
@@ -83,8 +87,9 @@ impl RemoteBuilder {
             images,
             topics: BTreeSet::new(),
         };
+        io.spawn(changes::serve_queues(Arc::downgrade(&site), requests));
         io.spawn(lookout.run(asked, stale));
-        site.far.iter().try_for_each(|far| far.look_up(None))?;
+        site.far.iter().try_for_each(|far| block_on(far.look_up(None)))?;
         Ok(Remote { site })
     }
 }
@@ -136,6 +141,45 @@ impl Remote {
     /// Like [`Engine::consumer`](super::Engine::consumer), but `open` blocks until a node has described the topic.
     pub fn consumer(&self, topic: &str) -> ConsumerBuilder {
         ConsumerBuilder::new(&self.site, topic)
+    }
+
+    /// Like [`Engine::group`](super::Engine::group), but `join` blocks until a node has described the topic.
+    pub fn group(&self, group: &str, topic: &str) -> GroupBuilder {
+        GroupBuilder::new(&self.site, group, topic)
+    }
+
+    /// Like [`Engine::queue`](super::Engine::queue). Blocks until a node has described the topic.
+    ///
+    /// # Errors
+    /// When there is no such topic, or the user may not see it.
+    pub fn queue(&self, group: &str, topic: &str) -> Result<QueueBuilder> {
+        self.site.know(topic).map(|()| QueueBuilder::new(&self.site, group, topic))
+    }
+
+    /// Like [`Engine::transaction`](super::Engine::transaction). The first record for a topic blocks until a node has
+    /// described it.
+    pub fn transaction(&self, id: &str) -> Pending<Transaction> {
+        Transaction::open(&self.site, id, Rights::ALL)
+    }
+
+    /// Like [`Engine::create_topic`](super::Engine::create_topic).
+    pub fn create_topic(&self, topic: super::Topic) -> Pending<()> {
+        topic::create(&self.site, topic)
+    }
+
+    /// Like [`Engine::ensure_topic`](super::Engine::ensure_topic).
+    pub fn ensure_topic(&self, topic: super::Topic) -> Pending<()> {
+        topic::ensure(&self.site, topic)
+    }
+
+    /// Like [`Engine::delete_topic`](super::Engine::delete_topic).
+    pub fn delete_topic(&self, name: &str) -> Pending<()> {
+        topic::delete(&self.site, name)
+    }
+
+    /// Like [`Engine::trim`](super::Engine::trim).
+    pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
+        topic::trim(&self.site, topic, partition, before)
     }
 }
 

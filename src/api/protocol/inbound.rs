@@ -1,0 +1,164 @@
+//! The bytes of one connection that its session has not taken yet, and how they are cut into frames.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::{Bytes, BytesMut};
+use highwater_shards::ids::ConnId;
+
+use super::OnCore;
+use crate::handle::{Error, ErrorKind};
+
+/// What a connection may buffer on its own account.
+const AHEAD_BYTES: usize = 8 << 10;
+
+/// The memory of one core for longer frames that have arrived in part.
+#[derive(Default)]
+pub(super) struct LargeFrames {
+    reserved: usize,
+    waiting: BTreeMap<ConnId, Waker>,
+}
+
+pub(super) struct Inbound {
+    core: Rc<OnCore>,
+    conn: ConnId,
+    next: Option<Bytes>,
+    /// The bytes behind `next`, and the length of the frame that they begin, once that is known.
+    rest: BytesMut,
+    wanted: Option<usize>,
+    /// This connection's part of [`LargeFrames`].
+    reserved: usize,
+    reader: Option<Waker>,
+    pub has_ended: bool,
+    /// Why no further frame can be cut.
+    pub error: Option<Error>,
+    /// The frames that were taken since the front has last looked.
+    pub taken: usize,
+}
+
+impl Inbound {
+    pub fn new(core: &Rc<OnCore>, conn: ConnId) -> Self {
+        let (core, rest) = (Rc::clone(core), BytesMut::new());
+        Self { core, conn, next: None, rest, wanted: None, reserved: 0, reader: None, has_ended: false, error: None, taken: 0 }
+    }
+
+    pub fn push(&mut self, bytes: Bytes) {
+        match self.core.frame_len {
+            _ if self.has_ended => return,
+            None if bytes.len() > self.core.limits.frame_bytes => self.refuse(bytes.len()),
+            None => assert!(self.next.replace(bytes).is_none(), "a full session gets no frame"),
+            Some(_) if self.rest.is_empty() => self.rest = bytes.into(),
+            Some(_) => self.rest.extend_from_slice(&bytes),
+        }
+        self.cut();
+        if let Some(reader) = self.reader.take_if(|_| self.next.is_some()) {
+            reader.wake();
+        }
+    }
+
+    fn cut(&mut self) {
+        let Some(frame_len) = self.core.frame_len else { return };
+        if self.next.is_some() || self.rest.is_empty() {
+            return;
+        }
+        if self.wanted.is_none() {
+            match frame_len(&self.rest) {
+                Ok(wanted) => self.wanted = wanted,
+                Err(error) => return self.fail(error),
+            }
+        }
+        let len = self.wanted.unwrap_or(self.rest.len() + 1);
+        if !(1..=self.core.limits.frame_bytes).contains(&len) {
+            return self.refuse(len);
+        }
+        if len > self.rest.len() {
+            return;
+        }
+        (self.next, self.wanted) = (Some(self.rest.split_to(len).freeze()), None);
+        // What remains must not keep the memory of earlier frames.
+        if self.rest.is_empty() || len > AHEAD_BYTES {
+            self.rest = BytesMut::from(&self.rest[..]);
+        }
+    }
+
+    fn refuse(&mut self, len: usize) {
+        let words = format!("a frame has {len} bytes, and 1 to {} are allowed", self.core.limits.frame_bytes);
+        self.fail(Error::new(ErrorKind::Invalid, words));
+    }
+
+    fn fail(&mut self, error: Error) {
+        (self.rest, self.error) = (BytesMut::new(), Some(error));
+        self.end();
+    }
+
+    pub fn end(&mut self) {
+        self.has_ended = true;
+        self.reader.take().into_iter().for_each(Waker::wake);
+    }
+
+    pub fn close(&mut self) {
+        (self.next, self.rest) = Default::default();
+        self.core.large_frames.borrow_mut().waiting.remove(&self.conn);
+        self.release();
+        self.end();
+    }
+
+    pub fn poll_frame(&mut self, cx: &Context<'_>) -> Poll<Option<Bytes>> {
+        if let Some(frame) = self.next.take() {
+            self.taken += 1;
+            self.release();
+            self.cut();
+            return Poll::Ready(Some(frame));
+        }
+        if self.has_ended {
+            return Poll::Ready(None);
+        }
+        self.reader.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        Poll::Pending
+    }
+
+    /// Whether the shard is to stop reading from the client.
+    pub fn is_full(&self) -> bool {
+        match self.core.frame_len {
+            None => self.next.is_some(),
+            Some(_) => self.rest.len() >= AHEAD_BYTES && !self.is_amid_large_frame(),
+        }
+    }
+
+    /// Whether it is the node's turn, and not the client's.
+    pub fn is_backed_up(&self) -> bool {
+        self.next.is_some() || self.is_full()
+    }
+
+    pub fn is_amid_large_frame(&self) -> bool {
+        self.reserved > 0 && self.next.is_none()
+    }
+
+    /// Reserves memory for the rest of a large frame, if one has begun, or has `waker` woken when there may be some.
+    /// Below the limit a frame of any size is admitted, so that none starves.
+    pub fn reserve(&mut self, waker: &Waker) {
+        if self.next.is_some() || !self.is_full() {
+            return;
+        }
+        let mut large = self.core.large_frames.borrow_mut();
+        if large.reserved >= self.core.context.memory.requests_bytes_max {
+            large.waiting.insert(self.conn, waker.clone());
+            return;
+        }
+        self.reserved = self.wanted.unwrap_or(self.core.limits.frame_bytes);
+        large.reserved += self.reserved;
+    }
+
+    pub fn holds_up_others(&self) -> bool {
+        self.is_amid_large_frame() && !self.core.large_frames.borrow().waiting.is_empty()
+    }
+
+    fn release(&mut self) {
+        if self.reserved > 0 {
+            let mut large = self.core.large_frames.borrow_mut();
+            large.reserved -= std::mem::take(&mut self.reserved);
+            std::mem::take(&mut large.waiting).into_values().for_each(Waker::wake);
+        }
+    }
+}

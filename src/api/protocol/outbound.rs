@@ -1,0 +1,106 @@
+//! The bytes that a session has sent and its socket has not taken yet. All that one poll sends shares a write.
+
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+
+use super::OnCore;
+
+/// Fewer shared bytes than this are copied, which is cheaper than a part of their own.
+const SHARED_BYTES_MIN: usize = 4096;
+
+pub(super) struct Outbound {
+    core: Rc<OnCore>,
+    /// What the shard gets next: `parts`, and then `copied`.
+    parts: Vec<Bytes>,
+    copied: Vec<u8>,
+    /// `with_shard <= unsent`
+    with_shard: usize,
+    unsent: usize,
+    /// The bytes that were sent since there was last room.
+    excess: usize,
+    waiting: Vec<Waker>,
+    /// Whether nothing reaches the client any more. Sends are dropped then.
+    pub is_broken: bool,
+}
+
+impl Outbound {
+    pub fn new(core: &Rc<OnCore>) -> Self {
+        let (parts, copied, waiting) = Default::default();
+        Self { core: Rc::clone(core), parts, copied, with_shard: 0, unsent: 0, excess: 0, waiting, is_broken: false }
+    }
+
+    pub fn push(&mut self, head: &[u8], body: &Bytes) {
+        if self.is_broken {
+            return;
+        }
+        let mut len = head.len() + body.len();
+        if self.core.frame_len.is_none() {
+            self.copied.extend_from_slice(&(len as u32).to_be_bytes());
+            len += size_of::<u32>();
+        }
+        self.copied.extend_from_slice(head);
+        if body.len() < SHARED_BYTES_MIN {
+            self.copied.extend_from_slice(body);
+        } else {
+            self.parts.extend([std::mem::take(&mut self.copied).into(), body.clone()]);
+        }
+        self.excess = if self.has_room() { 0 } else { self.excess + len };
+        self.unsent += len;
+        self.core.unsent_bytes.update(|all| all + len);
+    }
+
+    fn is_memory_short(&self) -> bool {
+        self.core.unsent_bytes.get() > self.core.context.memory.answers_bytes_max / 2
+    }
+
+    /// A client that has taken everything has room, even if others use up the memory.
+    pub fn has_room(&self) -> bool {
+        !self.is_broken && (self.unsent == 0 || (self.unsent < self.core.limits.unsent_bytes && !self.is_memory_short()))
+    }
+
+    /// Is ready with `false` if there will never be room.
+    pub fn poll_room(&mut self, cx: &Context<'_>) -> Poll<bool> {
+        if self.has_room() || self.is_broken {
+            return Poll::Ready(!self.is_broken);
+        }
+        if !self.waiting.iter().any(|known| known.will_wake(cx.waker())) {
+            self.waiting.push(cx.waker().clone());
+        }
+        Poll::Pending
+    }
+
+    /// Whether the session goes on sending without room, to a client that has left too much unread.
+    pub fn is_overrun(&self) -> bool {
+        let context = &self.core.context;
+        let is_memory_spent = self.core.unsent_bytes.get() > context.memory.answers_bytes_max;
+        let allowed = if is_memory_spent { 0 } else { context.unsent_bytes_max.saturating_mul(2) };
+        self.excess > self.core.limits.unsent_bytes && self.unsent > self.with_shard && self.with_shard > allowed
+    }
+
+    pub fn take(&mut self) -> Vec<Bytes> {
+        if !self.copied.is_empty() {
+            self.parts.push(std::mem::take(&mut self.copied).into());
+        }
+        self.with_shard = self.unsent;
+        std::mem::take(&mut self.parts)
+    }
+
+    pub fn on_sent(&mut self, bytes: usize) {
+        if self.is_broken {
+            return;
+        }
+        (self.with_shard, self.unsent) = (self.with_shard - bytes, self.unsent - bytes);
+        self.core.unsent_bytes.update(|all| all - bytes);
+        if self.has_room() {
+            self.waiting.drain(..).for_each(Waker::wake);
+        }
+    }
+
+    pub fn close(&mut self) {
+        self.take();
+        self.on_sent(self.unsent);
+        self.is_broken = true;
+    }
+}

@@ -1,0 +1,34 @@
+//! Whose ACLs a handle is held to.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::site::Site;
+use crate::handle::{Error, Result};
+use crate::kafka::security::{Operation, Resource, SecurityConfig};
+use crate::metadata::security::authorizer::Subject;
+
+#[derive(Clone, Debug)]
+pub(super) struct Rights(Option<Arc<Subject>>);
+
+impl Rights {
+    /// Those of the program itself. The nodes check a remote client.
+    pub const ALL: Self = Self(None);
+
+    /// `users` are the spellings of one user's name.
+    pub fn of(users: &[String], host: IpAddr, security: &SecurityConfig) -> Self {
+        if !security.acls || users.iter().any(|user| security.superusers.contains(user)) {
+            return Self::ALL;
+        }
+        let subject = Subject::new(&users[0], host, security.allow_if_no_acl);
+        Self(Some(Arc::new(users[1..].iter().fold(subject, |subject, alias| subject.also_named(alias)))))
+    }
+
+    pub fn allow(&self, site: &Site, operation: Operation, resource: Resource<'_>) -> bool {
+        self.0.as_ref().is_none_or(|subject| site.images.borrow().security.acls.allows(subject, operation, resource))
+    }
+
+    pub fn check(&self, site: &Site, operation: Operation, resource: Resource<'_>) -> Result<()> {
+        self.allow(site, operation, resource).then_some(()).ok_or_else(|| Error::denied(resource.parts().1))
+    }
+}

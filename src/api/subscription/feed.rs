@@ -1,0 +1,299 @@
+//! The subscribers of one core, by topic, and which records each has yet to take.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::ops::Range;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use highwater_shards::ids::{Map, TopicId};
+
+use super::cache::{RecordSpan, SpanCache};
+use super::catch_up::{CatchUpReader, LogRead};
+use super::keys::KeyIndex;
+use super::tail::{TailEvent, TailReaders, TailShare};
+use super::{KeyFilter, SharedRecord, Subscription};
+use crate::api::Records;
+use crate::api::site::Site;
+use crate::handle::{Error, Result};
+
+/// The most that each of a core's two caches holds. The log's own cache is behind them.
+const CACHE_BYTES_MAX: usize = 8 << 20;
+/// How many reads of the tail a feed takes before its subscribers have their turn.
+const READS_MAX: usize = 8;
+
+/// Subscribers that are behind do not push out the records of those at the tail.
+struct SpanCaches {
+    recent: SpanCache,
+    older: SpanCache,
+}
+
+impl SpanCaches {
+    fn find(&self, topic: TopicId, partition: u32, offset: u64) -> Option<&Rc<RecordSpan>> {
+        self.recent.find(topic, partition, offset).or_else(|| self.older.find(topic, partition, offset))
+    }
+}
+
+pub(in crate::api) struct Feeds {
+    tails: Arc<TailReaders>,
+    caches: Rc<RefCell<SpanCaches>>,
+    by_topic: RefCell<BTreeMap<TopicId, Weak<RefCell<TopicFeed>>>>,
+    /// Has [`Self::poll`] called.
+    waker: Waker,
+}
+
+impl Feeds {
+    pub fn new(tails: &Arc<TailReaders>, bytes_max: usize, waker: Waker) -> Self {
+        let cache = || SpanCache::new(CACHE_BYTES_MAX.min(bytes_max / 2));
+        let caches = Rc::new(RefCell::new(SpanCaches { recent: cache(), older: cache() }));
+        Self { tails: Arc::clone(tails), caches, by_topic: RefCell::default(), waker }
+    }
+
+    pub async fn subscribe(&self, site: &Arc<Site>, topic: &str) -> Result<Subscription> {
+        let feed = self.feed(site, topic)?;
+        let id = feed.borrow_mut().add();
+        let mut subscription = Subscription { feed, id };
+        poll_fn(|cx| subscription.feed.borrow_mut().poll_begun(id, cx)).await?;
+        subscription.set_filters([KeyFilter::Prefix(Vec::new())]);
+        Ok(subscription)
+    }
+
+    fn feed(&self, site: &Arc<Site>, name: &str) -> Result<Rc<RefCell<TopicFeed>>> {
+        let image = site.image();
+        let topic = image.topic(name).ok_or_else(|| Error::no_topic(name))?;
+        if let Some(feed) = self.by_topic.borrow().get(&topic.id).and_then(Weak::upgrade) {
+            return Ok(feed);
+        }
+        let feed = Rc::new(RefCell::new(TopicFeed {
+            topic: topic.id,
+            tail: self.tails.join(site, topic),
+            catch_up: CatchUpReader::new(site, topic),
+            caches: Rc::clone(&self.caches),
+            ends: Vec::new(),
+            index: KeyIndex::default(),
+            subscribers: Map::default(),
+            last_id: 0,
+        }));
+        self.by_topic.borrow_mut().insert(topic.id, Rc::downgrade(&feed));
+        self.waker.wake_by_ref();
+        Ok(feed)
+    }
+
+    pub fn poll(&self) {
+        self.by_topic.borrow_mut().retain(|_, feed| feed.upgrade().is_some_and(|feed| feed.borrow_mut().poll(&self.waker)));
+    }
+
+    pub fn reads(&self) -> [(&'static str, u64); 2] {
+        let caches = self.caches.borrow();
+        [("tail_reads", caches.recent.inserted), ("catch_up_reads", caches.older.inserted)]
+    }
+}
+
+#[derive(Default)]
+struct Subscriber {
+    filters: Vec<KeyFilter>,
+    /// For each partition, the offsets that hold all its records for this subscriber up to the feed's end. It wants
+    /// nothing before their start, also if they are empty.
+    unread: Vec<Range<u64>>,
+    /// The partitions with unread offsets, in the order of their turns.
+    due: VecDeque<u32>,
+    /// The partitions of which it waits for a read of the log.
+    awaited: Vec<u32>,
+    waker: Option<Waker>,
+    error: Option<Error>,
+}
+
+impl Subscriber {
+    fn add_unread(&mut self, partition: u32, offsets: Range<u64>) {
+        let index = partition as usize;
+        self.unread.resize(self.unread.len().max(index + 1), 0..0);
+        let unread = &mut self.unread[index];
+        if Range::is_empty(unread) && unread.start < offsets.end {
+            unread.start = unread.start.max(offsets.start);
+            self.due.push_back(partition);
+        }
+        unread.end = unread.end.max(offsets.end);
+        self.wake();
+    }
+
+    fn wake(&mut self) {
+        self.waker.take().into_iter().for_each(Waker::wake);
+    }
+
+    fn wait<T>(&mut self, cx: &Context<'_>) -> Poll<Result<T>> {
+        if let Some(error) = &self.error {
+            return Poll::Ready(Err(error.clone()));
+        }
+        self.waker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        Poll::Pending
+    }
+
+    /// Returns whether a read has to be asked for.
+    fn begins_to_await(&mut self, partition: u32) -> bool {
+        let is_new = self.error.is_none() && !self.awaited.contains(&partition);
+        self.awaited.extend(is_new.then_some(partition));
+        is_new
+    }
+}
+
+pub(super) struct TopicFeed {
+    topic: TopicId,
+    tail: TailShare,
+    catch_up: CatchUpReader,
+    caches: Rc<RefCell<SpanCaches>>,
+    /// How far the tail has come in each partition. Empty until it has begun.
+    pub ends: Vec<u64>,
+    index: KeyIndex,
+    subscribers: Map<u64, Subscriber>,
+    last_id: u64,
+}
+
+const KNOWN: &str = "a subscriber stays as long as its subscription";
+
+impl TopicFeed {
+    fn add(&mut self) -> u64 {
+        self.last_id += 1;
+        self.subscribers.insert(self.last_id, Subscriber::default());
+        self.last_id
+    }
+
+    pub fn remove(&mut self, id: u64) {
+        let subscriber = self.subscribers.remove(&id).expect(KNOWN);
+        subscriber.filters.iter().for_each(|filter| self.index.remove(filter, id));
+    }
+
+    /// Takes what has been read. Returns whether the feed goes on.
+    fn poll(&mut self, waker: &Waker) -> bool {
+        // One at a time, so that its subscribers see a span before the next can push it out of the cache.
+        if let Some(read) = self.catch_up.poll(waker) {
+            self.on_log_read(read);
+            waker.wake_by_ref();
+        }
+        for _ in 0..READS_MAX {
+            let Poll::Ready(event) = self.tail.events.poll_recv(&mut Context::from_waker(waker)) else { return true };
+            match event.unwrap_or_else(|| TailEvent::Failed(Error::stopped())) {
+                TailEvent::Ends(ends) => {
+                    self.ends = ends;
+                    self.subscribers.values_mut().for_each(Subscriber::wake);
+                }
+                TailEvent::Records(records) => self.on_tail(&records),
+                TailEvent::Failed(error) => {
+                    for subscriber in self.subscribers.values_mut() {
+                        subscriber.error = Some(error.clone());
+                        subscriber.wake();
+                    }
+                    return false;
+                }
+            }
+        }
+        waker.wake_by_ref();
+        true
+    }
+
+    fn on_log_read(&mut self, LogRead { partition, span, subscribers }: LogRead) {
+        let error = span.map(|span| self.caches.borrow_mut().older.insert(self.topic, partition, span)).err();
+        for id in subscribers {
+            let Some(subscriber) = self.subscribers.get_mut(&id) else { continue };
+            subscriber.awaited.retain(|awaited| *awaited != partition);
+            subscriber.error = subscriber.error.take().or_else(|| error.clone());
+            subscriber.wake();
+        }
+    }
+
+    fn on_tail(&mut self, records: &Records) {
+        let (partition, index) = (records.partition(), records.partition() as usize);
+        self.ends.resize(self.ends.len().max(index + 1), 0);
+        let span = RecordSpan::new(self.ends[index], records);
+        self.ends[index] = span.offsets.end;
+        // The subscribers of a filter hear once of all its records.
+        let mut by_filter = BTreeMap::new();
+        for record in span.records_from(0) {
+            self.index.matching(record.key().unwrap_or_default(), |ids| {
+                let (offsets, _) = by_filter.entry(std::ptr::from_ref(ids)).or_insert((record.offset()..0, ids));
+                offsets.end = record.offset() + 1;
+            });
+        }
+        // A subscriber with several filters must hear of its earliest record first.
+        let mut by_filter = Vec::from_iter(by_filter.into_values());
+        by_filter.sort_unstable_by_key(|(offsets, _)| offsets.start);
+        for (offsets, ids) in by_filter {
+            for id in ids {
+                self.subscribers.get_mut(id).expect(KNOWN).add_unread(partition, offsets.clone());
+            }
+        }
+        self.caches.borrow_mut().recent.insert(self.topic, partition, span);
+    }
+
+    fn poll_begun(&mut self, id: u64, cx: &Context<'_>) -> Poll<Result<()>> {
+        if self.ends.is_empty() { self.subscribers.get_mut(&id).expect(KNOWN).wait(cx) } else { Poll::Ready(Ok(())) }
+    }
+
+    pub fn set_filters(&mut self, id: u64, filters: Vec<KeyFilter>) {
+        let subscriber = self.subscribers.get_mut(&id).expect(KNOWN);
+        subscriber.filters.iter().for_each(|filter| self.index.remove(filter, id));
+        filters.iter().for_each(|filter| self.index.insert(filter, id));
+        subscriber.filters = filters;
+        self.seek(id, &self.positions(id));
+    }
+
+    pub fn positions(&self, id: u64) -> Vec<u64> {
+        let unread = &self.subscribers[&id].unread;
+        let position = |index: usize| {
+            let (unread, end) = (unread.get(index).unwrap_or(&(0..0)), self.ends.get(index).unwrap_or(&0));
+            if unread.is_empty() { unread.start.max(*end) } else { unread.start }
+        };
+        (0..self.ends.len().max(unread.len())).map(position).collect()
+    }
+
+    pub fn seek(&mut self, id: u64, positions: &[u64]) {
+        let subscriber = self.subscribers.get_mut(&id).expect(KNOWN);
+        subscriber.unread = positions.iter().map(|position| *position..0).collect();
+        subscriber.due.clear();
+        (0..).zip(&self.ends).for_each(|(partition, end)| subscriber.add_unread(partition, 0..*end));
+    }
+
+    pub fn poll_next(&mut self, id: u64, cx: &Context<'_>) -> Poll<Result<SharedRecord>> {
+        let (subscriber, caches) = (self.subscribers.get_mut(&id).expect(KNOWN), self.caches.borrow());
+        let mut misses = 0;
+        while misses < subscriber.due.len() {
+            let partition = subscriber.due[0];
+            let Range { start, end } = subscriber.unread[partition as usize];
+            let Some(span) = caches.find(self.topic, partition, start) else {
+                if subscriber.begins_to_await(partition) {
+                    self.catch_up.want(partition, start, id);
+                }
+                subscriber.due.rotate_left(1);
+                misses += 1;
+                continue;
+            };
+            let mut records = span.records_from(start).iter().take_while(|record| record.offset() < end);
+            let found = records.find(|record| subscriber.filters.iter().any(|filter| filter.matches(record.key().unwrap_or_default())));
+            let next = found.map_or(span.offsets.end.min(end), |record| record.offset() + 1);
+            subscriber.unread[partition as usize].start = next;
+            if next == end {
+                subscriber.due.pop_front();
+            } else if next == span.offsets.end {
+                subscriber.due.rotate_left(1);
+            }
+            if let Some(record) = found {
+                return Poll::Ready(Ok(record.clone()));
+            }
+            misses = 0;
+        }
+        subscriber.wait(cx)
+    }
+
+    pub fn poll_record(&mut self, id: u64, partition: u32, offset: u64, cx: &Context<'_>) -> Poll<Result<Option<SharedRecord>>> {
+        if let Some(span) = self.caches.borrow().find(self.topic, partition, offset) {
+            return Poll::Ready(Ok(span.records_from(offset).first().filter(|record| record.offset() == offset).cloned()));
+        }
+        self.catch_up.check(partition)?;
+        let subscriber = self.subscribers.get_mut(&id).expect(KNOWN);
+        if subscriber.begins_to_await(partition) {
+            self.catch_up.want(partition, offset.min(i64::MAX as u64), id);
+        }
+        subscriber.wait(cx)
+    }
+}

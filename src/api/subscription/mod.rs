@@ -1,0 +1,86 @@
+//! Many subscribers of one topic, for the price of one consumer.
+//!
+//! A node reads the end of each partition once (`tail`), and passes the records to its cores. There a feed (`feed`) keeps
+//! them for a while (`cache`), and wakes the subscribers whose keys they have (`keys`). A subscriber is only a range of
+//! offsets for each partition. If the cache lacks its next record, the feed reads that part of the log (`catch_up`).
+
+mod cache;
+mod catch_up;
+mod feed;
+mod keys;
+mod tail;
+
+use std::cell::RefCell;
+use std::fmt;
+use std::future::poll_fn;
+use std::rc::Rc;
+
+pub use self::cache::SharedRecord;
+pub(super) use self::feed::Feeds;
+use self::feed::TopicFeed;
+pub use self::keys::KeyFilter;
+pub(super) use self::tail::TailReaders;
+use crate::handle::Result;
+
+/// One subscriber's view of a topic; see [`Session::subscribe`](crate::Session::subscribe). It holds no records and no
+/// connection, so one that is not read costs nothing and delays nobody.
+///
+/// Each partition's records come in order, once they and their transactions are committed. Those that are deleted before
+/// they are read are skipped.
+#[non_exhaustive]
+pub struct Subscription {
+    feed: Rc<RefCell<TopicFeed>>,
+    id: u64,
+}
+
+impl fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a subscription at {:?}", self.positions())
+    }
+}
+
+impl Subscription {
+    /// From the current positions on, takes only the records that one of `filters` matches. Others do not wake the
+    /// session. A new subscription takes all.
+    pub fn set_filters(&mut self, filters: impl IntoIterator<Item = KeyFilter>) {
+        let filters = filters.into_iter().collect();
+        self.feed.borrow_mut().set_filters(self.id, filters);
+    }
+
+    /// Returns the next record of any partition. Giving up the wait loses none.
+    ///
+    /// # Errors
+    /// When records are damaged, the topic was deleted, or the engine has stopped. To go on, subscribe anew and seek.
+    pub async fn next(&mut self) -> Result<SharedRecord> {
+        poll_fn(|cx| self.feed.borrow_mut().poll_next(self.id, cx)).await
+    }
+
+    /// Returns an earlier record again, whatever the filters and positions are, or `None` if it has been deleted.
+    ///
+    /// # Errors
+    /// As [`Self::next`], and when there is no such partition or offset yet.
+    pub async fn record_at(&mut self, partition: u32, offset: u64) -> Result<Option<SharedRecord>> {
+        poll_fn(|cx| self.feed.borrow_mut().poll_record(self.id, partition, offset, cx)).await
+    }
+
+    /// Returns for each partition the offset before which every record has been taken or filtered out.
+    pub fn positions(&self) -> Vec<u64> {
+        self.feed.borrow().positions(self.id)
+    }
+
+    /// Goes on at earlier [`Self::positions`], also those of another node. Partitions beyond them are read from the start.
+    pub fn seek(&mut self, positions: &[u64]) {
+        self.feed.borrow_mut().seek(self.id, positions);
+    }
+
+    /// Returns how far this core has seen each partition. A record that is published from now on comes there or later.
+    pub fn ends(&self) -> Vec<u64> {
+        self.feed.borrow().ends.clone()
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.feed.borrow_mut().remove(self.id);
+    }
+}
