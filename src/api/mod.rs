@@ -322,6 +322,7 @@ impl Engine {
             };
             block_on_for(&mut Box::pin(async { created.wait_for(is_final).await.is_ok() }), CHANGE_MAX);
             created.borrow().clone()?;
+            self.site.image().topic(name).ok_or_else(|| service::deleted(name))?;
         }
         ServiceHandle::open(&self.site, name)
     }

@@ -1,11 +1,12 @@
-//! `highwater service`: shows the replicated services of embedding programs, orders snapshots, and skips a bad command.
+//! `highwater service`: shows the replicated services of embedding programs, and gives them an operator's orders.
 
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::{Args, Subcommand};
-use highwater_services::wire::{Request, Response, Status};
+use highwater_services::wire::{Request, Response, ServiceDetails, Status};
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock;
 use serde_json::json;
@@ -18,12 +19,13 @@ use super::topic::{RESOURCE_TOPIC, leaders, metadata};
 use super::values::{Target, target};
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::messages::cluster::{
-    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
+    AlterConfigsResource, AlterableConfig, DescribeConfigsRequest, DescribeConfigsResource,
+    IncrementalAlterConfigsRequest,
 };
-use crate::kafka::messages::metadata::{MetadataResponse, MetadataResponseTopic};
+use crate::kafka::messages::metadata::{MetadataResponse, MetadataResponsePartition, MetadataResponseTopic};
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use crate::metadata::services::snapshots_of;
-use crate::metadata::topic_config::SKIPPED;
+use crate::metadata::services::{Purpose, snapshots_of};
+use crate::metadata::topic_config::{SERVICE, SKIPPED};
 use crate::runtime::services::Service;
 
 pub(super) const HELP: &str = "\
@@ -32,6 +34,7 @@ Examples:
   highwater service describe ledger
   highwater service snapshot ledger
   highwater service skip ledger:3 --offset 1017
+  highwater service upgrade ledger
 
 A service is part of a program that embeds the engine. `list` and `describe` end with status 1 if one has a problem.
 ";
@@ -40,6 +43,8 @@ A service is part of a program that embeds the engine. `list` and `describe` end
 const APPEND: i8 = 2;
 /// A replica says how it is at once, so one that takes longer is left out.
 const DESCRIBE_MAX_S: u32 = 2;
+/// The most topics in one DescribeConfigs request.
+const TOPICS_MAX: usize = 1000;
 
 /// The subcommands of `highwater service`.
 #[derive(Debug, Subcommand)]
@@ -53,6 +58,12 @@ pub enum ServiceCommand {
     Snapshot(Chosen),
     /// Have all replicas skip the command that has stopped a partition; it then never takes effect
     Skip(SkipArgs),
+    /// Bring the programs' new version into effect, without waiting for nodes that are down; there is no way back
+    Upgrade(Chosen),
+    /// Emit the records again that their topics have refused
+    Retry(Chosen),
+    /// Drop the records that their topics have refused
+    Discard(Chosen),
 }
 
 /// The partitions that a command concerns.
@@ -83,6 +94,13 @@ impl ServiceCommand {
             Self::Describe(chosen) => describe(chosen, out),
             Self::Snapshot(chosen) => snapshot(chosen, out),
             Self::Skip(args) => skip(args, out),
+            Self::Upgrade(chosen) => upgrade(chosen, out),
+            Self::Retry(chosen) => {
+                order(chosen, Request::Release { is_retry: true }, "emits its refused records again", out)
+            }
+            Self::Discard(chosen) => {
+                order(chosen, Request::Release { is_retry: false }, "has dropped its refused records", out)
+            }
         }
     }
 }
@@ -99,19 +117,37 @@ impl<'a> Cluster<'a> {
         Ok(Self { node, metadata: metadata(&mut node.connect()?, None)?, connections: BTreeMap::new() })
     }
 
-    fn services(&self) -> Vec<MetadataResponseTopic> {
-        let exists =
-            |name: String| self.metadata.topics.iter().any(|topic| topic.name.as_deref() == Some(&name));
-        let logs = self
-            .metadata
-            .topics
-            .iter()
-            .filter(|topic| topic.name.as_deref().map(snapshots_of).is_some_and(exists));
-        logs.cloned().collect()
+    /// Returns the logs of all services, or of the one with this name.
+    fn services(&self, only: Option<&str>) -> Result<Vec<MetadataResponseTopic>, Failure> {
+        let topics =
+            BTreeMap::from_iter(self.metadata.topics.iter().filter_map(|of| Some((of.name.as_deref()?, of))));
+        let names =
+            Vec::from_iter(topics.keys().copied().filter(|name| only.is_none_or(|only| only == *name)));
+        let resource = |name: &&str| DescribeConfigsResource {
+            resource_type: RESOURCE_TOPIC,
+            resource_name: (*name).to_owned(),
+            configuration_keys: Some(vec![SERVICE.into()]),
+        };
+        let (mut connection, mut logs) = (self.node.connect()?, Vec::new());
+        for names in names.chunks(TOPICS_MAX) {
+            let request = DescribeConfigsRequest {
+                resources: names.iter().map(resource).collect(),
+                ..Default::default()
+            };
+            for told in connection.call(1, &request)?.results {
+                let is_log = match told.error_code {
+                    0 => told.configs.iter().any(|of| of.value.as_deref() == Some(Purpose::Log.word())),
+                    // A node of an older release wants the right to describe all settings.
+                    _ => topics.contains_key(&*snapshots_of(&told.resource_name)),
+                };
+                logs.extend(topics.get(&*told.resource_name).filter(|_| is_log).copied().cloned());
+            }
+        }
+        Ok(logs)
     }
 
     fn find(&self, Target { topic: name, partition }: &Target) -> Result<MetadataResponseTopic, Failure> {
-        let found = self.services().into_iter().find(|topic| topic.name.as_deref() == Some(name));
+        let found = self.services(Some(name))?.pop();
         let found = found.ok_or_else(|| {
             refused(printable(&format!("there is no service `{name}`; `highwater service list` names them")))
         })?;
@@ -130,7 +166,7 @@ impl<'a> Cluster<'a> {
         topic: &MetadataResponseTopic,
         index: i32,
         request: Request,
-    ) -> Result<Response, Failure> {
+    ) -> Result<(Response, Bytes), Failure> {
         let node = NodeArgs { timeout_s: DESCRIBE_MAX_S, ..self.node.clone() };
         let connect = || node.connect_to(&leaders(&self.metadata).find(|at| at.id == broker)?.address).ok();
         let silent = || Failure::new(ExitStatus::Unreachable, format!("node {broker} does not answer"));
@@ -154,15 +190,36 @@ impl<'a> Cluster<'a> {
             .flat_map(|topic| &topic.partition_responses)
             .next()
             .ok_or_else(silent)?;
-        check_code(told.error_code, None).map(|()| Response::decode(&told.service_response).0)
+        check_code(told.error_code, None).map(|()| Response::decode(&told.service_response))
     }
 
-    fn status(&mut self, broker: i32, topic: &MetadataResponseTopic, index: i32) -> Option<Status> {
-        if let Ok(Response::Status(status)) = self.ask(broker, topic, index, Request::Describe) {
-            Some(*status)
+    fn status(
+        &mut self,
+        broker: i32,
+        topic: &MetadataResponseTopic,
+        index: i32,
+    ) -> Option<(Status, ServiceDetails)> {
+        if let Ok((Response::Status(status), rest)) = self.ask(broker, topic, index, Request::Describe) {
+            Some((*status, ServiceDetails::decode(&rest)))
         } else {
             None
         }
+    }
+
+    /// Returns the offset behind the order's entry, once that is committed.
+    fn order(
+        &mut self,
+        topic: &MetadataResponseTopic,
+        of: &MetadataResponsePartition,
+        request: Request,
+    ) -> Result<u64, Failure> {
+        let why = match self.ask(of.leader_id, topic, of.partition_index, request)?.0 {
+            Response::Marked(mark) => return Ok(mark),
+            Response::Again(why) | Response::Refused(why) | Response::Stopped(why) => why,
+            _ => "the node's answer is not known".into(),
+        };
+        let name = topic.name.as_deref().unwrap_or_default();
+        Err(refused(printable(&format!("{name}:{}: {why}", of.partition_index))))
     }
 
     fn summary(&mut self, topic: &MetadataResponseTopic) -> Service {
@@ -195,7 +252,7 @@ fn finish(out: &mut dyn Write, node: &NodeArgs, table: &str, services: &[Service
 
 fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let mut cluster = Cluster::new(node)?;
-    let services: Vec<_> = cluster.services().iter().map(|topic| cluster.summary(topic)).collect();
+    let services: Vec<_> = cluster.services(None)?.iter().map(|topic| cluster.summary(topic)).collect();
     let mut table = Table::figures(&["SERVICE", "PARTITIONS", "VERSION", "LAG", "OLDEST SNAPSHOT", "APPLY"]);
     for of in &services {
         let (name, partitions) = (printable(&of.name), of.partitions.to_string());
@@ -249,7 +306,58 @@ fn describe(Chosen { target, node }: &Chosen, out: &mut dyn Write) -> Result<(),
             figure(|of| size(of.unshipped_bytes)),
         ]);
     }
-    finish(out, node, &table.render(""), &[service])
+    let mut text = table.render("");
+    for of in service.replicas.iter().filter(|of| of.leads) {
+        if let Some(line) = of.details.as_ref().map(details_line).filter(|line| !line.is_empty()) {
+            text += &format!("partition {}: {}\n", of.partition, printable(&line));
+        }
+    }
+    finish(out, node, &text, &[service])
+}
+
+fn details_line(details: &ServiceDetails) -> String {
+    let mut parts = Vec::from_iter(Some(details.status_line.clone()).filter(|line| !line.is_empty()));
+    parts.extend(details.gauges.iter().map(|(name, value)| format!("{name} {value}")));
+    if details.addresses > 0 {
+        parts.push(format!("addresses {}", details.addresses));
+    }
+    if details.time_ahead_ms >= 1000 {
+        parts.push(format!("its time is {} s ahead of the clock", details.time_ahead_ms / 1000));
+    }
+    parts.join("; ")
+}
+
+fn order(
+    Chosen { target, node }: &Chosen,
+    request: Request,
+    done: &str,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let (mut cluster, mut indexes) = (Cluster::new(node)?, Vec::new());
+    let topic = cluster.find(target)?;
+    for of in
+        topic.partitions.iter().filter(|of| target.partition.is_none_or(|index| index == of.partition_index))
+    {
+        cluster.order(&topic, of, request)?;
+        indexes.push(of.partition_index);
+    }
+    let text = format!("{} {done}\n", printable(&target.to_string()));
+    show(out, node.json, &text, &json!({ "partitions": indexes }))
+}
+
+fn upgrade(chosen: &Chosen, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut cluster = Cluster::new(&chosen.node)?;
+    let service = cluster.summary(&cluster.find(&chosen.target)?);
+    let programs =
+        service.replicas.iter().filter_map(|of| Some((of.status.as_ref()?.program_version, of.node)));
+    let ((oldest, node), (newest, _)) =
+        programs.clone().min().zip(programs.max()).ok_or_else(|| refused("no replica answers"))?;
+    if oldest < newest {
+        return Err(refused(format!(
+            "node {node} has version {oldest}, and others {newest}; upgrade or stop it first"
+        )));
+    }
+    order(chosen, Request::Upgrade, &format!("has version {newest}"), out)
 }
 
 fn snapshot(Chosen { target, node }: &Chosen, out: &mut dyn Write) -> Result<(), Failure> {
@@ -260,15 +368,9 @@ fn snapshot(Chosen { target, node }: &Chosen, out: &mut dyn Write) -> Result<(),
     {
         let (index, mut progress) = (of.partition_index, Progress::new());
         let name = printable(&format!("{}:{index}", target.topic));
-        let mark = match cluster.ask(of.leader_id, &topic, index, Request::Snapshot)? {
-            Response::Marked(mark) => mark,
-            Response::Again(why) | Response::Refused(why) | Response::Stopped(why) => {
-                return Err(refused(format!("{name}: {}", printable(&why))));
-            }
-            _ => return Err(refused(format!("{name}: the node's answer is not known"))),
-        };
+        let mark = cluster.order(&topic, of, Request::Snapshot)?;
         let saved = loop {
-            match cluster.status(of.leader_id, &topic, index).and_then(|status| status.snapshot) {
+            match cluster.status(of.leader_id, &topic, index).and_then(|(status, _)| status.snapshot) {
                 Some(saved) if saved.mark >= mark => break saved,
                 _ if progress.elapsed() > node.timeout() => {
                     return Err(refused(format!(

@@ -3,19 +3,21 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
-use highwater_metadata::image::{Image, Topic};
-use highwater_metadata::request::Request;
+use highwater_metadata::image::{FeatureLevel, Image, Topic};
+use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::services::{Access, Purpose, skipped, snapshots_of};
 use highwater_metadata::slots::is_internal;
-use highwater_services::replica::{self, Done, Output, Place, Replica, Role};
+use highwater_services::replica::{self, Done, Output, Place, PushLevel, Replica, Role};
 use highwater_services::service::Program;
 use highwater_services::wire::Response;
 use highwater_shards::host::Completion;
-use highwater_shards::ids::{Map, PartitionId, PartitionIndex};
+use highwater_shards::ids::{Map, NodeId, PartitionId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReplyTo, Token};
+use highwater_shards::repair::Handover;
 
 use crate::context::{Context, producer_id};
 use crate::driver::Driver;
@@ -24,6 +26,7 @@ use crate::snapshots::{SnapshotJob, SnapshotWork};
 
 pub const NO_SERVICE: &str = "this topic does not belong to a service; give the service another name";
 pub const NO_REPLICA: &str = "the node has no such replica, or its program lacks this service";
+const RAISE_MAX: Duration = Duration::from_secs(2);
 
 pub struct Services {
     programs: BTreeMap<String, Arc<Program>>,
@@ -52,10 +55,20 @@ impl Services {
                 Replica::new(&self.programs[&*topic.name], node, index, topic.partitions.len() as u32);
             Box::new(HostedReplica { partition, replica, results: Arc::default() })
         });
-        let [others, in_sync] = [&state.replicas, &state.isr]
+        let [others, in_sync]: [Vec<NodeId>; 2] = [&state.replicas, &state.isr]
             .map(|nodes| nodes.iter().copied().filter(|of| *of != node).collect());
-        let role =
-            Role { leads: state.leader == Some(node), others, in_sync, skipped: skipped(topic, index) };
+        let leads = state.leader == Some(node);
+        let may_lead = |of: &NodeId| cx.view.can_lead(*of) && !cx.view.is_drained(*of);
+        let may_upgrade = leads && self.programs[&*topic.name].version() > 1;
+        let role = Role {
+            leads,
+            successors: in_sync.iter().copied().filter(may_lead).collect(),
+            hosts: if may_upgrade { hosts(cx, topic, index) } else { BTreeMap::new() },
+            others,
+            in_sync,
+            skipped: skipped(topic, index),
+            level: level(cx.view),
+        };
         hosted.step(cx, |replica, _, _| replica.set_role(role));
     }
 
@@ -65,6 +78,31 @@ impl Services {
             Some(topic) if !self.programs.contains_key(&*topic.name) => Response::Again(NO_REPLICA.into()),
             _ => Response::Again("the replica is not on this core yet".into()),
         }
+    }
+}
+
+/// Returns a partition for each other node with replicas of the topic: `first` if it has that.
+fn hosts(cx: &Context<'_>, topic: &Topic, first: u32) -> BTreeMap<NodeId, u32> {
+    let mut hosts = BTreeMap::new();
+    for index in (first..topic.partitions.len() as u32).chain(0..first) {
+        for node in &topic.partitions[index as usize].replicas {
+            hosts.entry(*node).or_insert(index);
+        }
+        if hosts.len() == cx.view.nodes.len() {
+            break;
+        }
+    }
+    hosts.remove(&cx.node);
+    hosts
+}
+
+fn level(view: &Image) -> PushLevel {
+    if view.feature_level >= FeatureLevel::PUSHES {
+        PushLevel::Reached
+    } else if view.nodes.values().all(|node| node.feature_level >= FeatureLevel::PUSHES) {
+        PushLevel::Supported
+    } else {
+        PushLevel::Unsupported
     }
 }
 
@@ -91,7 +129,7 @@ impl Guest for Services {
                 self.replicas.remove(&partition);
             }
             GuestEvent::Completed(token, Completion::Answer(answer)) => hosted.on_answer(cx, token, answer),
-            GuestEvent::Completed(token, Completion::Reply(reply)) => {
+            GuestEvent::Completed(token, Completion::Reply(reply @ Reply::NewProducerId(_))) => {
                 hosted.step(cx, |replica, context, _| {
                     replica.on_producer(context, token.0 as u32, producer_id(reply))
                 });
@@ -163,6 +201,16 @@ impl HostedReplica {
                 Output::Respond(to, response) => cx.respond(to, response),
                 Output::Run(ticket, place, op) => self.submit(cx, place, Token(ticket.into()), op),
                 Output::NewProducer(ticket) => cx.ask(Token(ticket.into()), Request::NewProducerId),
+                Output::RaiseLevel(ticket) => {
+                    let raise =
+                        Request::SetFeatureLevel { level: FeatureLevel::PUSHES.0, timeout: RAISE_MAX };
+                    cx.ask(Token(ticket.into()), raise);
+                }
+                Output::HandOver(ticket, to) => {
+                    if let Some(handover) = self.handover(cx, to) {
+                        cx.ask(Token(ticket.into()), Request::HandOver(handover));
+                    }
+                }
                 Output::Save(save) => {
                     let is_urgent =
                         cx.view.partition(self.partition).is_some_and(|state| state.replicas.len() == 1);
@@ -174,10 +222,22 @@ impl HostedReplica {
         }
     }
 
+    /// The epochs make sure that the successor is still in sync when it is elected.
+    fn handover(&self, cx: &Context<'_>, to: NodeId) -> Option<Handover> {
+        let state = cx.view.partition(self.partition)?;
+        let (epochs, registration) =
+            ((state.leader_epoch, state.partition_epoch), cx.view.nodes.get(&to)?.epoch);
+        let is_possible = state.leader == Some(cx.node) && state.isr.contains(&to);
+        is_possible.then(|| Handover::new(self.partition, epochs, (to, registration)))
+    }
+
     fn submit(&self, cx: &mut Context<'_>, place: Place, token: Token, op: Op) {
         let (topic, index) = match place {
             Place::Own => return cx.submit_here(self.partition, token, op),
-            Place::Node(node) => return cx.submit_to_node(node, self.partition, token, op),
+            Place::Node(node, index) => {
+                let partition = PartitionId { index: PartitionIndex(index), ..self.partition };
+                return cx.submit_to_node(node, partition, token, op);
+            }
             Place::Partition(index) => (cx.view.topic_by_id(self.partition.topic), index),
             Place::Snapshots => (cx.view.topic(&self.snapshots(cx.view)), self.partition.index.0),
             Place::Topic(name, index) => (cx.view.topic(&name), index),

@@ -88,7 +88,13 @@ pub(super) fn describe(
             ..DescribeConfigsResult::default()
         };
         let target = acl_resource(resource.resource_type, &resource.resource_name);
-        let permitted = kafka.authorize(image, header, Operation::DescribeConfigs, target);
+        // Whoever may see a topic may know that it is a service's.
+        let asks_purpose = matches!(target, Resource::Topic(_))
+            && resource.configuration_keys.as_deref().is_some_and(|keys| keys == [topic_config::SERVICE]);
+        let permitted = match asks_purpose && kafka.allows(image, header, Operation::Describe, target) {
+            true => Ok(()),
+            false => kafka.authorize(image, header, Operation::DescribeConfigs, target),
+        };
         match permitted.map_err(Refusal::from).and_then(|()| entries(kafka, image, resource)) {
             Ok(mut entries) => {
                 let keys = resource.configuration_keys.as_deref().filter(|keys| !keys.is_empty());

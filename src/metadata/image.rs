@@ -98,8 +98,11 @@ impl FeatureLevel {
     /// Nodes that support this level report their load. At this level and above, the metadata holds the state of
     /// balancing between nodes.
     pub const BALANCE: Self = Self(11);
+    /// At this level and above, the logs of services may hold addresses, calls that are answered in parts, and refused
+    /// records.
+    pub const PUSHES: Self = Self(12);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(11);
+    pub const HIGHEST: Self = Self(12);
 }
 
 impl Default for FeatureLevel {

@@ -118,6 +118,9 @@ pub enum Request {
     /// Changes the state of balancing. Each change succeeds or fails by itself, and the reply is [`Reply::Reassign`].
     #[doc(hidden)]
     Balance(Vec<crate::balance::BalanceChange>),
+    /// Passes the lead of a service's partition to a replica that is in sync. The reply is [`Reply::Store`].
+    #[doc(hidden)]
+    HandOver(highwater_shards::repair::Handover),
 }
 
 /// An action that an operator can take on a node.

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use highwater_services::wire::{Stage, Status};
+use highwater_services::wire::{ServiceDetails, Stage, Status};
 use highwater_shards::ids::NodeId;
 use serde::Serialize;
 
 /// One partition's leader, and the status of each replica that has answered.
-pub(crate) type Heard = (Option<NodeId>, BTreeMap<NodeId, Option<Status>>);
+pub(crate) type Heard = (Option<NodeId>, BTreeMap<NodeId, Option<(Status, ServiceDetails)>>);
 
 #[derive(Serialize)]
 pub(crate) struct Service {
@@ -20,6 +20,8 @@ pub(crate) struct Service {
     pub snapshot_age_ms: Option<i64>,
     pub apply_ns: Option<u64>,
     pub problems: Vec<String>,
+    /// Names the replicas that still build their state.
+    pub unready: Vec<String>,
     pub replicas: Vec<Replica>,
 }
 
@@ -34,19 +36,21 @@ pub(crate) struct Replica {
     /// The mean time for a record since the node started.
     pub apply_ns: Option<u64>,
     pub status: Option<Status>,
+    pub details: Option<ServiceDetails>,
 }
 
 impl Service {
     pub fn new(name: &str, partitions: Vec<Heard>, now_ms: i64) -> Self {
         let (count, mut replicas, mut problems) = (partitions.len(), Vec::new(), Vec::new());
         for (partition, (leader, heard)) in (0..).zip(partitions) {
-            let furthest = heard.values().flatten().map(|status| status.applied).max().unwrap_or(0);
+            let furthest = heard.values().flatten().map(|(status, _)| status.applied).max().unwrap_or(0);
             if leader.and_then(|leader| heard.get(&leader)?.as_ref()).is_none() {
                 problems.push(format!(
                     "service {name}:{partition} has no leader that answers, or that runs the service"
                 ));
             }
-            for (node, status) in heard {
+            for (node, told) in heard {
+                let (status, details) = told.unzip();
                 let of = status.as_ref();
                 problems.extend(
                     of.and_then(|of| of.problem.clone()).filter(|problem| !problems.contains(problem)),
@@ -61,11 +65,18 @@ impl Service {
                         .map(|saved| now_ms.saturating_sub(saved.time_ms).max(0)),
                     apply_ns: of.and_then(|of| of.apply_ns.checked_div(of.records)),
                     status,
+                    details,
                 });
             }
         }
         let running =
             replicas.iter().filter_map(|of| of.status.as_ref()).filter(|of| of.stage == Stage::Running);
+        let is_unready = |of: &&Replica| {
+            of.status.as_ref().is_some_and(|of| matches!(of.stage, Stage::Loading | Stage::Replaying))
+        };
+        let words = |of: &Replica| {
+            format!("node {} still builds the state of service {name}:{}", of.node, of.partition)
+        };
         Self {
             name: name.to_owned(),
             partitions: count,
@@ -74,6 +85,7 @@ impl Service {
             snapshot_age_ms: replicas.iter().filter_map(|of| of.snapshot_age_ms).max(),
             apply_ns: replicas.iter().filter_map(|of| of.apply_ns).max(),
             problems,
+            unready: replicas.iter().filter(is_unready).map(words).collect(),
             replicas,
         }
     }

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::emit::{Emitted, RECORD_BYTES_MAX, RefusedRecords};
 use crate::outbox::Outbox;
-use crate::wire::Target;
+use crate::pushes::PushChannels;
+use crate::wire::{EmitRefusal, RefusedShipment, Target};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Books {
@@ -16,9 +18,77 @@ pub(crate) struct Books {
     pub timers: Timers,
     pub partitions: BTreeMap<u32, Outbox>,
     pub topics: BTreeMap<String, Outbox>,
+    /// `None` for as long as the state fits into the first format of snapshots, which older releases read.
+    #[serde(skip)]
+    pub extension: Option<BooksExtension>,
+}
+
+/// What the second format of snapshots adds.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct BooksExtension {
+    pub channels: PushChannels,
+    pub refused: RefusedRecords,
+    /// The producer epoch for each topic that has refused a shipment.
+    epochs: BTreeMap<String, u16>,
+    /// The version of the last calls, and the size of their type.
+    pub command_size: Option<(u32, u32)>,
 }
 
 impl Books {
+    pub fn extend(&mut self) -> &mut BooksExtension {
+        self.extension.get_or_insert_default()
+    }
+
+    pub fn channels(&self) -> Option<&PushChannels> {
+        self.extension.as_ref().map(|of| &of.channels)
+    }
+
+    pub fn epoch(&self, topic: &str) -> u16 {
+        self.extension.as_ref().and_then(|of| of.epochs.get(topic)).copied().unwrap_or(0)
+    }
+
+    pub fn is_consistent(&self) -> bool {
+        self.partitions.values().chain(self.topics.values()).all(Outbox::is_consistent)
+            && self
+                .extension
+                .as_ref()
+                .is_none_or(|of| of.channels.is_consistent() && of.refused.is_consistent())
+    }
+
+    pub fn emit(&mut self, entry: u64, topic: &str, record: Emitted<'_>) {
+        if record.bytes() > RECORD_BYTES_MAX {
+            return self.extend().refused.add(topic, record, EmitRefusal::TooLarge);
+        }
+        let outbox = match self.topics.get_mut(topic) {
+            Some(outbox) => outbox,
+            None => self.topics.entry(topic.to_owned()).or_default(),
+        };
+        outbox.push(entry, &record.0);
+    }
+
+    pub fn on_refused(&mut self, entry: u64, source: u32, shipment: &RefusedShipment) {
+        let is_meant =
+            |outbox: &&mut Outbox| (outbox.number, outbox.producer()) == (shipment.number, shipment.producer);
+        let Some(outbox) = self.topics.get_mut(&shipment.topic).filter(is_meant) else { return };
+        let extension = self.extension.get_or_insert_default();
+        outbox.split(entry, source, shipment, &mut extension.refused);
+        let Some(route) = &mut outbox.route else { return };
+        // If an earlier attempt has arrived after all, the topic would take other records for its repetition.
+        let epoch = extension.epochs.entry(shipment.topic.clone()).or_default();
+        *epoch = epoch.wrapping_add(1) % i16::MAX as u16;
+        route.sequences.fill(0);
+        if *epoch == 0 {
+            outbox.route = None;
+        }
+    }
+
+    pub fn release_refused(&mut self, entry: u64, is_retry: bool) {
+        let refused = std::mem::take(&mut self.extend().refused);
+        for record in refused.kept.iter().filter(|_| is_retry) {
+            Emitted::all(&record.items).for_each(|items| self.emit(entry, &record.topic, items));
+        }
+    }
+
     pub fn outbox(&mut self, to: &Target) -> Option<&mut Outbox> {
         match to {
             Target::Partition(index) => self.partitions.get_mut(index),

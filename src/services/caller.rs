@@ -10,7 +10,10 @@ use bytes::Bytes;
 use highwater_shards::time::Instant;
 
 use crate::sessions::{IDLE_MS_MAX, WINDOW};
-use crate::wire::{Calls, FULL_BYTES, ITEMS_MAX, Request, Response, SessionId, Void, put_item};
+use crate::wire::{
+    Calls, FULL_BYTES, ITEMS_MAX, Items, Request, RequestItems, Response, SessionId, TypeSizes,
+    UNKNOWN_REQUEST, Void,
+};
 
 /// A group that is not full waits while so many are in flight.
 const EAGER: usize = 2;
@@ -45,6 +48,8 @@ pub struct Failed {
     pub words: String,
     /// Whether its commands may take effect all the same.
     pub is_doubtful: bool,
+    /// The answers to its first items, which have not failed.
+    pub answered: Bytes,
 }
 
 /// The kinds of [`Failed`].
@@ -66,11 +71,12 @@ impl Void {
             }
             Self::Skipped => ("an operator has skipped the command", false),
             Self::Panicked => ("the query panicked; the node's log says where", false),
-            Self::TooLarge => {
-                ("the answers to one group of calls may have 8 MiB, and this one is left out", true)
-            }
+            Self::TooLarge => (
+                "an answer may have 8 MiB, which calls share below feature level 12; this one is left out",
+                true,
+            ),
         };
-        Failed { why: Why::Refused, words: words.into(), is_doubtful }
+        Failed { why: Why::Refused, words: words.into(), is_doubtful, answered: Bytes::new() }
     }
 }
 
@@ -80,7 +86,10 @@ struct Group<T> {
     count: usize,
     since: Instant,
     sends: u32,
-    answers: Option<Bytes>,
+    /// The answers of this round, and whether they are only a part.
+    answers: Option<(Bytes, bool)>,
+    /// The answers to what has been taken out of `items`.
+    parts: Vec<u8>,
 }
 
 impl<T> Group<T> {
@@ -92,6 +101,9 @@ impl<T> Group<T> {
 /// `T` is what the driver needs to tell a group's callers of its end.
 pub struct Caller<T> {
     mode: Mode,
+    sizes: Option<TypeSizes>,
+    /// Whether the node of this round has a release without [`Request::Typed`].
+    is_node_older: bool,
     nonce: u64,
     timeout: Duration,
     session: Option<SessionId>,
@@ -117,6 +129,8 @@ impl<T> Caller<T> {
     pub fn new(mode: Mode, nonce: u64, timeout: Duration) -> Self {
         Self {
             mode,
+            sizes: None,
+            is_node_older: false,
             nonce,
             timeout,
             session: None,
@@ -135,6 +149,12 @@ impl<T> Caller<T> {
         }
     }
 
+    /// Has the service check the caller's types, and answer large groups in parts.
+    #[must_use]
+    pub fn typed(self, sizes: TypeSizes) -> Self {
+        Self { sizes: Some(sizes), ..self }
+    }
+
     /// Returns the size of all that is not answered.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -148,17 +168,36 @@ impl<T> Caller<T> {
     /// Adds a command or query. Returns its group's ticket, and its position there. `begin` is called for a new group,
     /// and returns the time and a ticket. [`Self::poll_request`] may have something new if the position is 0.
     pub fn push(&mut self, item: &[u8], begin: impl FnOnce() -> (Instant, T)) -> (&T, usize) {
-        if self.groups.back().is_none_or(|last| last.sends > 0 || last.is_full()) {
+        self.push_with((item, false), |_| true, begin)
+    }
+
+    /// Like [`Self::push`], for an item that may be marked. It joins only a group whose ticket `suits`.
+    pub fn push_with(
+        &mut self,
+        (item, is_marked): (&[u8], bool),
+        suits: impl FnOnce(&T) -> bool,
+        begin: impl FnOnce() -> (Instant, T),
+    ) -> (&T, usize) {
+        if self.groups.back().is_none_or(|last| last.sends > 0 || last.is_full() || !suits(&last.ticket)) {
             let (now, ticket) = begin();
             if self.groups.is_empty() && now.since(std::mem::replace(&mut self.heard, now)) > IDLE_MAX {
                 self.forget_session();
             }
             let items = std::mem::take(&mut self.spare);
-            self.groups.push_back(Group { ticket, items, count: 0, since: now, sends: 0, answers: None });
+            self.groups.push_back(Group {
+                ticket,
+                items,
+                count: 0,
+                since: now,
+                sends: 0,
+                answers: None,
+                parts: Vec::new(),
+            });
         }
         let group = self.groups.back_mut().expect("there is one now");
-        put_item(&mut group.items, Ok(item));
-        self.bytes += 4 + item.len();
+        let before = group.items.len();
+        RequestItems::put(&mut group.items, item, is_marked);
+        self.bytes += group.items.len() - before;
         group.count += 1;
         (&group.ticket, group.count - 1)
     }
@@ -169,6 +208,16 @@ impl<T> Caller<T> {
         (next.sends == 0 && !next.is_full()).then_some(&next.ticket)
     }
 
+    /// Returns the ticket of the next group to send.
+    pub fn next_group(&self) -> Option<&T> {
+        self.groups.get(self.sent).map(|group| &group.ticket)
+    }
+
+    /// Returns the ticket of the group that will end last.
+    pub fn newest_group(&self) -> Option<&T> {
+        self.groups.back().map(|group| &group.ticket)
+    }
+
     /// Returns the ticket of the oldest group, and whether it has the only call that is not answered.
     pub fn oldest_group(&self) -> Option<(&T, bool)> {
         self.groups.front().map(|group| (&group.ticket, group.count == 1 && self.groups.len() == 1))
@@ -177,15 +226,20 @@ impl<T> Caller<T> {
     /// Returns the next request for the partition's leader, with a token of 44 bits for [`Self::on_response`].
     pub fn poll_request(&mut self) -> Option<(u64, Bytes)> {
         let token = |number: u32| u64::from(self.round) << 16 | u64::from(number);
-        if self.rests_until.is_some() || self.groups.is_empty() {
+        // A further part would void all that is sent behind its group.
+        let is_in_parts = !self.groups.front()?.parts.is_empty();
+        if self.rests_until.is_some() || (is_in_parts && self.sent > 0) {
             return None;
         }
+        let sizes = self.sizes.filter(|_| !self.is_node_older);
         let calls =
             |session| Calls { session, number: self.number + self.sent as u64, answered_below: self.number };
         let request = match (self.mode, self.session) {
             (Mode::Calls, Some(session)) => Request::Calls(calls(session)),
             (Mode::Calls, None) if std::mem::replace(&mut self.is_opening, true) => return None,
-            (Mode::Calls, None) => return Some((token(OPENING), Request::Open(self.nonce).encode(&[]))),
+            (Mode::Calls, None) => {
+                return Some((token(OPENING), Request::Open(self.nonce).encode_typed(sizes, &[])));
+            }
             (mode, _) => Request::Queries { is_stale: mode == Mode::Stale },
         };
         let group = self.groups.get_mut(self.sent)?;
@@ -195,7 +249,7 @@ impl<T> Caller<T> {
         group.sends += 1;
         self.sent += 1;
         let number = (self.number + self.sent as u64 - 1) % u64::from(OPENING);
-        Some((token(number as u32), request.encode(&group.items)))
+        Some((token(number as u32), request.encode_typed(sizes, &group.items)))
     }
 
     /// Handles a response. A driver that cannot deliver a request makes up a [`Response::Again`].
@@ -208,9 +262,13 @@ impl<T> Caller<T> {
         let position = ((u64::from(token as u16) + opening - self.number % opening) % opening) as usize;
         match response {
             Response::Opened(session) => (self.session, self.is_opening) = (Some(session), false),
-            Response::Done if position < self.sent => {
-                self.groups[position].answers = Some(items);
-                while let Some(answers) = self.groups.front_mut().and_then(|first| first.answers.take()) {
+            Response::Done | Response::Part if position < self.sent => {
+                self.groups[position].answers = Some((items, response == Response::Part));
+                while let Some((answers, is_part)) = self.groups.front_mut().and_then(|first| first.answers.take()) {
+                    if is_part {
+                        self.on_part(&answers);
+                        break;
+                    }
                     self.end_first(Ok(answers));
                     (self.number, self.sent) = (self.number + 1, self.sent - 1);
                 }
@@ -226,6 +284,10 @@ impl<T> Caller<T> {
                 Why::Evicted,
                 "the partition has ended this client's session, because it has too many or this one was away too long",
             ),
+            Response::Refused(words) if words == UNKNOWN_REQUEST && !self.is_node_older => {
+                self.begin_round();
+                self.is_node_older = true;
+            }
             Response::Refused(words) => self.fail_sent(Why::Refused, &words),
             Response::Stopped(words) => self.fail_sent(Why::Stopped, &words),
             other => {
@@ -239,8 +301,23 @@ impl<T> Caller<T> {
         }
     }
 
+    /// Takes the answered items out of the first group. No copy of what is left can take effect any more.
+    fn on_part(&mut self, answers: &[u8]) {
+        let first = &mut self.groups[0];
+        let mut left = RequestItems(&first.items);
+        left.by_ref().take(Items(answers).count()).for_each(drop);
+        let answered_bytes = first.items.len() - left.0.len();
+        first.items.drain(..answered_bytes);
+        first.parts.extend_from_slice(answers);
+        self.bytes -= answered_bytes;
+        self.number += WINDOW as u64;
+        self.groups.iter_mut().for_each(|group| group.sends = 0);
+        self.begin_round();
+    }
+
     /// Sends all again without a pause, for example because the partition has a new leader.
     pub fn begin_round(&mut self) {
+        self.is_node_older = false;
         (self.round, self.sent, self.is_opening, self.rests_until) =
             ((self.round + 1) % ROUNDS, 0, false, None);
         self.groups.iter_mut().for_each(|group| group.answers = None);
@@ -277,7 +354,7 @@ impl<T> Caller<T> {
             let sends = self.groups[0].sends;
             let is_doubtful =
                 self.mode == Mode::Calls && sends > u32::from(why == Why::Refused && count == 1);
-            self.end_first(Err(Failed { why, words: words.to_owned(), is_doubtful }));
+            self.end_first(Err(Failed { why, words: words.to_owned(), is_doubtful, answered: Bytes::new() }));
         }
         self.forget_session();
     }
@@ -295,7 +372,15 @@ impl<T> Caller<T> {
     }
 
     fn end_first(&mut self, outcome: Result<Bytes, Failed>) {
-        let Some(Group { ticket, mut items, .. }) = self.groups.pop_front() else { return };
+        let Some(Group { ticket, mut items, mut parts, .. }) = self.groups.pop_front() else { return };
+        let outcome = match outcome {
+            _ if parts.is_empty() => outcome,
+            Ok(last) => {
+                parts.extend_from_slice(&last);
+                Ok(parts.into())
+            }
+            Err(failed) => Err(Failed { answered: parts.into(), ..failed }),
+        };
         self.bytes -= items.len();
         items.clear();
         self.spare = items;

@@ -9,9 +9,11 @@
 
 mod books;
 pub mod caller;
+pub mod emit;
 pub mod keys;
 pub mod message;
 mod outbox;
+pub mod pushes;
 pub mod replica;
 pub mod service;
 mod sessions;

@@ -15,6 +15,8 @@ use rkyv::{Archive, Archived, Deserialize, Serialize};
 
 /// The largest command or query, in bytes.
 pub const BYTES_MAX: usize = 512 << 10;
+/// The largest answer or push.
+pub(crate) const REPLY_BYTES_MAX: usize = 8 << 20;
 /// How deeply a message may nest. The check recurses, so a client could overflow the stack without a limit.
 const DEPTH_MAX: Option<NonZeroUsize> = NonZeroUsize::new(64);
 
@@ -78,6 +80,11 @@ pub fn format() -> u8 {
     size_of::<Archived<usize>>() as u8
         | if *IS_BIG { BIG_ENDIAN } else { 0 }
         | if align_of::<Archived<u32>>() == 1 { UNALIGNED } else { 0 }
+}
+
+/// Whether any program's rkyv can have this format.
+pub(crate) fn is_format(byte: u8) -> bool {
+    matches!(byte & !(BIG_ENDIAN | UNALIGNED), 2 | 4 | 8)
 }
 
 /// Fails with words if `whose` bytes have another format than this program's.

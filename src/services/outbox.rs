@@ -11,8 +11,12 @@ use highwater_shards::batch::{Attributes, BatchProducer, BatchWriter};
 use highwater_shards::ids::{ProducerEpoch, ProducerId, Sequence};
 use serde::{Deserialize, Serialize};
 
+use crate::emit::{Emitted, RefusedRecords};
 use crate::keys::of_key;
-use crate::wire::{FULL_BYTES, ITEMS_MAX, Items, put_item};
+use crate::wire::{EmitRefusal, FULL_BYTES, ITEMS_MAX, RefusedShipment, put_item};
+
+/// A refused shipment becomes so many.
+const PIECES: usize = 4;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outbox {
@@ -65,30 +69,68 @@ impl Outbox {
         self.shipments.front().map(|(bytes, _)| &bytes[..])
     }
 
-    /// Returns the first shipment's records as `(partition, time, key, value)`. Those without a key go to a partition
-    /// that depends on `source`, which keeps their order.
-    fn records(&self, source: u32) -> impl Iterator<Item = (u32, i64, &[u8], &[u8])> {
-        let count = self.route.as_ref().map_or(0, |route| route.sequences.len() as u32);
-        let mut items = Items(self.first().filter(|_| count > 0).unwrap_or_default()).flatten();
-        std::iter::from_fn(move || {
-            let (time, key, value) = (items.next()?.try_into().ok()?, items.next()?, items.next()?);
-            let partition = if key.is_empty() { source % count } else { of_key(key, count) };
-            Some((partition, i64::from_le_bytes(time), key, value))
-        })
+    pub fn producer(&self) -> Option<u64> {
+        self.route.as_ref().map(|route| route.producer)
+    }
+
+    /// Returns a record's partition. Without a key it depends on `source`, which keeps the order of such records.
+    fn partition_of(&self, record: Emitted<'_>, source: u32) -> Option<u32> {
+        let count = Some(self.route.as_ref()?.sequences.len() as u32).filter(|count| *count > 0)?;
+        let by_key = || record.key().map_or(source, |key| of_key(key, count));
+        Some(record.partition().unwrap_or_else(by_key) % count)
+    }
+
+    /// Returns the first shipment's records with their partitions.
+    fn records(&self, source: u32) -> impl Iterator<Item = (u32, Emitted<'_>)> {
+        Emitted::all(self.first().unwrap_or_default())
+            .map_while(move |record| Some((self.partition_of(record, source)?, record)))
+    }
+
+    /// Ends the first shipment. Of its refused batches, the records that are known to be the cause go to `refused`, and
+    /// the others form smaller shipments.
+    pub fn split(
+        &mut self,
+        entry: u64,
+        source: u32,
+        shipment: &RefusedShipment,
+        refused: &mut RefusedRecords,
+    ) {
+        let Some((items, _)) = self.shipments.pop_front() else { return };
+        (self.number, self.first_since, self.bytes) = (self.number + 1, entry, self.bytes - items.len());
+        let mut batches = BTreeMap::<u32, Vec<Emitted<'_>>>::new();
+        for record in Emitted::all(&items) {
+            batches.entry(self.partition_of(record, source).unwrap_or(0)).or_default().push(record);
+        }
+        let mut pieces: [Vec<Emitted<'_>>; PIECES] = Default::default();
+        for (partition, batch) in batches {
+            let Some(&why) = shipment.batches.get(&partition) else { continue };
+            for (at, record) in batch.iter().enumerate() {
+                let lacks_key = why == EmitRefusal::Invalid && record.key().is_none();
+                if batch.len() == 1 || lacks_key || why == EmitRefusal::BadName {
+                    refused.add(&shipment.topic, *record, why);
+                } else {
+                    pieces[at * PIECES / batch.len()].push(*record);
+                }
+            }
+        }
+        for piece in pieces.iter().rev().filter(|piece| !piece.is_empty()) {
+            let items = Emitted::join(piece);
+            self.bytes += items.len();
+            self.shipments.push_front((items, piece.len()));
+        }
     }
 
     /// Returns the first shipment as one batch for each partition of the topic that it concerns.
-    pub fn batches(&self, source: u32) -> Vec<(u32, Bytes)> {
+    pub fn batches(&self, source: u32, epoch: u16, timestamp: impl Fn(i64) -> i64) -> Vec<(u32, Bytes)> {
         let Some(route) = &self.route else { return Vec::new() };
         let mut batches = BTreeMap::<u32, BatchWriter>::new();
-        for (partition, time_ms, key, value) in self.records(source) {
-            let key = Some(key).filter(|key| !key.is_empty());
-            batches.entry(partition).or_default().push(time_ms, key, Some(value), &[]);
+        for (partition, record) in self.records(source) {
+            record.write(batches.entry(partition).or_default(), &timestamp);
         }
         let finish = |(partition, batch): (u32, BatchWriter)| {
             let base_sequence = Sequence(route.sequences[partition as usize]);
             let producer =
-                BatchProducer { id: ProducerId(route.producer), epoch: ProducerEpoch(0), base_sequence };
+                BatchProducer { id: ProducerId(route.producer), epoch: ProducerEpoch(epoch), base_sequence };
             (partition, batch.finish(Attributes::default(), Some(producer)))
         };
         batches.into_iter().map(finish).collect()
@@ -111,7 +153,7 @@ impl Outbox {
     }
 
     pub fn on_route(&mut self, number: u64, old: Option<u64>, producer: u64, partitions: u32) {
-        if number == self.number && old == self.route.as_ref().map(|route| route.producer) {
+        if number == self.number && old == self.producer() {
             let sequences = vec![0; PARTITIONS_PER_TOPIC_MAX.min(partitions as usize)];
             self.route = Some(Route { producer, sequences });
         }

@@ -4,18 +4,23 @@ use std::any::Any;
 use std::hash::Hasher as _;
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use rkyv::Archived;
 use rkyv::util::AlignedVec;
 use siphasher::sip::SipHasher13;
 
 use crate::books::Books;
+use crate::emit::{Emit, Emitted};
 use crate::keys::Key;
-use crate::message::{BYTES_MAX, Message, Reply};
+use crate::message::{BYTES_MAX, Message, REPLY_BYTES_MAX, Reply};
+use crate::pushes::Address;
+use crate::wire::TypeSizes;
 
 /// A deterministic state machine. Every replica of every partition of the service's topic has one.
 ///
-/// `apply` and `timer` must give the same result on every replica, so they use no clock, no random numbers, no I/O and
+/// `apply`, `timer` and `closed` must give the same result on every replica, so they use no clock, no random numbers, no I/O and
 /// no order of a `HashMap`. They run on the partition's core, and must not block. A panic stops the partition, and not
 /// the node, unless the program is built with `panic = "abort"`.
 #[expect(unused_variables, reason = "named for those who implement it")]
@@ -28,10 +33,16 @@ pub trait Service: Sized + Send + 'static {
     type Answer: Reply;
 
     /// The newest behaviour that this program has, from 1. A partition goes on with its old one, which
-    /// [`Step::version`] tells, until all its replicas have the new one.
+    /// [`Step::version`] tells, until all nodes with replicas of the service have the new one.
     const VERSION: u32 = 1;
+    /// With `false`, only `highwater service upgrade` brings this version into effect, so all nodes can still go back.
+    const UPGRADES_ITSELF: bool = true;
     /// A snapshot is taken when the log has grown by this many bytes, and by the size of the last snapshot.
     const SNAPSHOT_BYTES: u64 = 128 << 20;
+    /// The addresses of a process are closed when the leader has not heard from it for this long.
+    const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
+    /// A service that implements [`Lookup`] sets this to `Some(LookupFn::new())`.
+    const LOOKUP: Option<LookupFn<Self>> = None;
 
     /// Applies a command that is committed.
     fn apply(&mut self, step: &mut Step<'_, Self>, command: &Archived<Self::Command>) -> Self::Answer;
@@ -41,6 +52,20 @@ pub trait Service: Sized + Send + 'static {
 
     /// Handles a timer of [`Step::schedule`].
     fn timer(&mut self, step: &mut Step<'_, Self>, id: u64) {}
+
+    /// Hears that an address is dead: its receiver was dropped or cut off, or its process is gone. This comes once for
+    /// each address that was open, also if no command has named it.
+    fn closed(&mut self, step: &mut Step<'_, Self>, address: Address) {}
+
+    /// Returns up to 32 figures of this partition, for the page and `highwater service describe`.
+    fn gauges(&self) -> Vec<(&'static str, f64)> {
+        Vec::new()
+    }
+
+    /// Returns up to 200 characters that are shown beside the gauges.
+    fn status_line(&self) -> String {
+        String::new()
+    }
 
     /// Writes the whole state, so that a program of that `version` can load it. Equal states must give equal bytes.
     /// This runs on a thread of its own.
@@ -52,6 +77,49 @@ pub trait Service: Sized + Send + 'static {
     /// Returns the first version that knows this command. A partition with an older one refuses it.
     fn since(command: &Archived<Self::Command>) -> u32 {
         1
+    }
+}
+
+/// A service that sends messages to its clients with [`Step::push`].
+pub trait Pushing: Service {
+    /// What a receiver gets.
+    type Push: Reply;
+}
+
+/// Queries with an answer type of their own. The service also sets [`Service::LOOKUP`].
+pub trait Lookup: Service {
+    /// Reads the state.
+    type Request: Message;
+    /// What its caller gets.
+    type Response: Reply;
+
+    /// Answers a request, as [`Service::query`] does.
+    fn look_up(&self, request: &Archived<Self::Request>) -> Self::Response;
+}
+
+/// Lets the engine, which knows only a [`Service`], call its [`Lookup`].
+#[non_exhaustive]
+pub struct LookupFn<S>(fn(&S, &mut Turn, &[u8]) -> bool);
+
+impl<S: Lookup> LookupFn<S> {
+    /// Returns the value for [`Service::LOOKUP`].
+    #[expect(clippy::new_without_default, reason = "only constants need it")]
+    pub const fn new() -> Self {
+        Self(|service, turn, request| {
+            let request = S::Request::view(request, &mut turn.aligned);
+            request.map(|request| service.look_up(request).encode(&mut turn.encoded)).is_some()
+        })
+    }
+}
+
+impl TypeSizes {
+    /// Returns those of `S`.
+    pub fn of<S: Service>() -> Self {
+        Self {
+            command: size_of::<Archived<S::Command>>() as u32,
+            query: size_of::<Archived<S::Query>>() as u32,
+            answer: size_of::<Archived<S::Answer>>() as u32,
+        }
     }
 }
 
@@ -119,19 +187,51 @@ impl<S: Service> Step<'_, S> {
 
     /// Writes a record to an ordinary topic, once. Its partition follows from `key`. Records with an empty key have
     /// none, and those of one partition of the service stay together.
-    ///
-    /// # Panics
-    /// If key and value have over 512 KiB.
     pub fn emit(&mut self, topic: &str, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        let (key, value) = (key.as_ref(), value.as_ref());
-        let bytes = key.len() + value.len();
-        assert!(bytes <= BYTES_MAX, "a record of {bytes} bytes is too large to emit");
+        self.emit_record(topic, Emit::new(&value).key(&key));
+    }
+
+    /// Like [`Self::emit`], for a record with headers or a tombstone.
+    pub fn emit_record(&mut self, topic: &str, record: Emit<'_>) {
+        let Emit { key, value, .. } = record;
+        let time = self.books.time_ms.to_le_bytes();
+        let long_head = record.long_head(time);
+        let head = long_head.as_deref().unwrap_or(&time);
+        if long_head.is_some() {
+            self.turn.note(&[head]);
+            // An older release must not load a snapshot with this record.
+            self.books.extend();
+        }
+        let value = value.unwrap_or_default();
         self.turn.note(&[topic.as_bytes(), key, value]);
-        let outbox = match self.books.topics.get_mut(topic) {
-            Some(outbox) => outbox,
-            None => self.books.topics.entry(topic.to_owned()).or_default(),
-        };
-        outbox.push(self.turn.entry, &[&self.books.time_ms.to_le_bytes(), key, value]);
+        self.books.emit(self.turn.entry, topic, Emitted([head, key, value]));
+    }
+
+    /// Whether this partition can push to the address. If so, [`Service::closed`] is still to come for it. Ask before you
+    /// keep an address, because it may have died before its command came.
+    pub fn is_open(&self, address: Address) -> bool {
+        address.partition() == self.turn.index && self.books.channels().is_some_and(|of| of.is_open(address))
+    }
+
+    /// Sends a message to an address. It arrives once and after the earlier ones, whoever leads by then, unless the
+    /// address dies first. Returns `false` and sends nothing if the address is not open, or the message has over 8 MiB.
+    pub fn push(&mut self, to: Address, push: &S::Push) -> bool
+    where
+        S: Pushing,
+    {
+        if !self.is_open(to) {
+            return false;
+        }
+        let Turn { entry, encoded, digest, .. } = self.turn;
+        push.encode(encoded);
+        if encoded.len() > REPLY_BYTES_MAX {
+            return false;
+        }
+        digest.write(&to.to_bytes());
+        if self.books.extend().channels.push(*entry, to, encoded) {
+            digest.write(encoded);
+        }
+        true
     }
 }
 
@@ -160,6 +260,9 @@ impl Turn {
 pub(crate) trait Machine: Any + Send {
     fn apply(&mut self, books: &mut Books, turn: &mut Turn, command: &[u8]) -> bool;
     fn query(&self, turn: &mut Turn, query: &[u8]) -> bool;
+    fn look_up(&self, turn: &mut Turn, request: &[u8]) -> bool;
+    fn closed(&mut self, books: &mut Books, turn: &mut Turn, address: Address);
+    fn describe(&self) -> (Vec<(&'static str, f64)>, String);
     fn timer(&mut self, books: &mut Books, turn: &mut Turn, id: u64);
     fn save(&self, version: u32, out: &mut dyn Write) -> io::Result<()>;
 }
@@ -179,6 +282,18 @@ impl<S: Service> Machine for S {
         query.map(|query| Service::query(self, query).encode(&mut turn.encoded)).is_some()
     }
 
+    fn look_up(&self, turn: &mut Turn, request: &[u8]) -> bool {
+        S::LOOKUP.is_some_and(|LookupFn(look_up)| look_up(self, turn, request))
+    }
+
+    fn closed(&mut self, books: &mut Books, turn: &mut Turn, address: Address) {
+        Service::closed(self, &mut Step { books, turn, service: PhantomData }, address);
+    }
+
+    fn describe(&self) -> (Vec<(&'static str, f64)>, String) {
+        (self.gauges(), self.status_line())
+    }
+
     fn timer(&mut self, books: &mut Books, turn: &mut Turn, id: u64) {
         Service::timer(self, &mut Step { books, turn, service: PhantomData }, id);
     }
@@ -188,6 +303,14 @@ impl<S: Service> Machine for S {
     }
 }
 
+pub(crate) fn guarded<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic: Box<dyn Any + Send>| {
+        let text =
+            panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        format!("it panicked: {:?}", text.unwrap_or_default().chars().take(200).collect::<String>())
+    })
+}
+
 type Load = fn(u32, &mut dyn Read) -> io::Result<Box<dyn Machine>>;
 
 /// What all replicas of a service on one node share.
@@ -195,6 +318,9 @@ pub struct Program {
     pub(crate) name: String,
     pub(crate) version: u32,
     pub(crate) snapshot_bytes: u64,
+    pub(crate) upgrades_itself: bool,
+    pub(crate) address_timeout: Duration,
+    pub(crate) sizes: TypeSizes,
     pub(crate) make: Box<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
     pub(crate) load: Load,
     /// Returns the version that a command needs, or `None` if it is malformed.
@@ -202,15 +328,23 @@ pub struct Program {
 }
 
 impl Program {
+    /// Returns [`Service::VERSION`].
+    pub fn version(&self) -> u32 {
+        self.version
+    }
+
     /// `make` returns the state of a partition with an empty log.
     pub fn new<S: Service>(name: &str, make: impl Fn() -> S + Send + Sync + 'static) -> Self {
         Self {
             name: name.to_owned(),
             version: S::VERSION.max(1),
             snapshot_bytes: S::SNAPSHOT_BYTES,
+            upgrades_itself: S::UPGRADES_ITSELF,
+            address_timeout: S::ADDRESS_TIMEOUT,
+            sizes: TypeSizes::of::<S>(),
             make: Box::new(move || Box::new(make())),
             load: |version, saved| Ok(Box::new(S::load(version, saved)?)),
-            since: |command, buffer| S::Command::view(command, buffer).map(S::since),
+            since: |command, buffer| guarded(|| S::Command::view(command, buffer).map(S::since)).ok()?,
         }
     }
 }

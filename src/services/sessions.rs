@@ -57,17 +57,21 @@ impl Sessions {
             Some(age) => session.responses.iter().rev().nth(age as usize - 1).cloned(),
             None => None,
         };
+        let kept = kept.filter(|response| !response.is_empty());
         Some(kept.unwrap_or_else(|| Response::Again("earlier calls have not arrived".into()).encode()))
     }
 
+    /// After a [`Response::Part`], the numbers of all groups that may be on their way are used up.
     pub fn on_applied(&mut self, calls: &Calls, offset: u64, time_ms: i64, response: Bytes) {
         let session = self.by_id.get_mut(&calls.session).expect("it was not refused");
         self.by_use.remove(&std::mem::replace(&mut session.used_at, offset));
         self.by_use.insert(offset, (time_ms, calls.session));
-        session.next += 1;
+        let voided = if Response::is_part(&response) { WINDOW - 1 } else { 0 };
+        session.next += 1 + voided as u64;
         self.answer_bytes += response.len();
         session.responses.push_back(response);
-        let wanted = session.next.saturating_sub(calls.answered_below).min(WINDOW as u64) as usize;
+        session.responses.extend(std::iter::repeat_n(Bytes::new(), voided));
+        let wanted = session.next.saturating_sub(calls.answered_below).min((WINDOW + voided) as u64) as usize;
         let surplus = session.responses.len().saturating_sub(wanted);
         self.answer_bytes -= session.responses.drain(..surplus).map(|old| old.len()).sum::<usize>();
     }

@@ -1,10 +1,8 @@
 //! The replicated state of one partition, and how each entry changes it. Nothing here depends on the node or its role.
 
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
 use std::io::{self, Read, Write};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 use highwater_shards::batch::{BatchHeader, Record};
@@ -12,15 +10,21 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::books::Books;
-use crate::message::{check_format, format};
-use crate::outbox::Outbox;
-use crate::service::{Machine, Program, Turn};
+use crate::message::{Message as _, REPLY_BYTES_MAX, check_format, format};
+use crate::pushes::{Address, AddressChange};
+use crate::service::{Machine, Program, Turn, guarded};
 use crate::sessions::Sessions;
-use crate::wire::{Entry, Head, Items, Response, Saved, SessionId, Void, put, put_item, records};
+use crate::wire::{
+    Entry, Head, RequestItems, Response, Saved, ServiceDetails, SessionId, Void, is_marked, put, put_item,
+    records,
+};
 
 const SNAPSHOT_FORMAT: u8 = 1;
-/// Answers that would make a response larger than this are left out.
-const RESPONSE_BYTES_MAX: usize = 8 << 20;
+const EXTENDED_FORMAT: u8 = 2;
+/// A typed group ends early once its answers have this size. The client sends the rest again.
+const PART_BYTES: usize = 512 << 10;
+const GAUGES_MAX: usize = 32;
+const STATUS_CHARS_MAX: usize = 200;
 
 /// A service's state, with all that the engine replicates beside it.
 pub struct State {
@@ -62,16 +66,10 @@ pub(crate) enum Outcome {
     Differs(u64),
 }
 
-pub(crate) fn guarded<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(work)).map_err(|panic: Box<dyn Any + Send>| {
-        let text =
-            panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        format!("it panicked: {:?}", text.unwrap_or_default().chars().take(200).collect::<String>())
-    })
-}
-
-fn put_answer(response: &mut Vec<u8>, answer: Result<&[u8], Void>) {
-    let fits = |answer: &&[u8]| response.len() + answer.len() <= RESPONSE_BYTES_MAX;
+/// The answers of a group that is not typed share one limit, as they do on replicas of older releases.
+fn put_answer(response: &mut Vec<u8>, answer: Result<&[u8], Void>, is_typed: bool) {
+    let used = if is_typed { 0 } else { response.len() };
+    let fits = |answer: &&[u8]| used + answer.len() <= REPLY_BYTES_MAX;
     let answer = answer.and_then(|answer| Some(answer).filter(fits).ok_or(Void::TooLarge));
     put_item(response, answer);
 }
@@ -101,6 +99,17 @@ impl State {
         if books.version > program.version {
             return Err(Halt { poison: None, why: too_new(books.version, program) });
         }
+        if let (Entry::Calls(_) | Entry::TypedCalls(_) | Entry::Messages(..), Some(size)) =
+            (&head.entry, head.command_size)
+        {
+            if size != program.sizes.command {
+                return Err(Halt { poison: None, why: resized(size, program) });
+            }
+            if matches!(head.entry, Entry::TypedCalls(_)) {
+                books.extend().command_size = Some((books.version, size));
+            }
+        }
+        turn.offset = turn.entry;
         turn.digest = SipHasher13::new_with_keys(*digest, 0);
         let outcome = guarded(|| self.run(turn, &head.entry, records(header, batch), skipped));
         let outcome = outcome.flatten().map_err(|why| Halt { poison: Some(turn.offset), why })?;
@@ -124,11 +133,12 @@ impl State {
                 own.sessions.open(id, own.books.time_ms);
                 return Ok(Outcome::Respond(Response::Opened(id).encode()));
             }
-            Entry::Calls(calls) => {
+            Entry::Calls(calls) | Entry::TypedCalls(calls) => {
                 if let Some(refusal) = own.sessions.refusal(calls) {
                     return Ok(Outcome::Respond(refusal));
                 }
-                let response = self.run_commands(turn, records, skipped)?;
+                let response =
+                    self.run_commands(turn, records, skipped, matches!(entry, Entry::TypedCalls(_)))?;
                 self.own.sessions.on_applied(calls, turn.entry, self.own.books.time_ms, response.clone());
                 return Ok(Outcome::Respond(response));
             }
@@ -136,7 +146,7 @@ impl State {
                 let next = own.inboxes.entry(*source).or_default();
                 if number >= next {
                     *next = number + 1;
-                    self.run_commands(turn, records, skipped)?;
+                    self.run_commands(turn, records, skipped, false)?;
                 }
                 return Ok(Outcome::Respond(Response::Done.encode()));
             }
@@ -160,6 +170,24 @@ impl State {
                     outbox.on_route(*number, *old, *producer, *partitions);
                 }
             }
+            Entry::Channels { confirmed, silent } => {
+                let channels = &mut own.books.extend().channels;
+                confirmed.iter().for_each(|(id, next)| channels.confirm(*id, *next));
+                silent.iter().for_each(|id| channels.cut_off(turn.index, *id));
+            }
+            Entry::Closed => {
+                for record in records {
+                    turn.offset = turn.entry + u64::from(record.offset_delta);
+                    let address =
+                        record.value.and_then(|bytes| bytes.try_into().ok()).map(Address::from_bytes);
+                    let dead = address.filter(|address| own.books.extend().channels.dead.remove(address));
+                    if let Some(address) = dead.filter(|_| !skipped.contains(&turn.offset)) {
+                        self.machine.closed(&mut own.books, turn, address);
+                    }
+                }
+            }
+            Entry::Refused(shipment) => own.books.on_refused(turn.entry, turn.index, shipment),
+            Entry::Release { is_retry } => own.books.release_refused(turn.entry, *is_retry),
             Entry::Mark(_) => (own.bytes_since_mark, own.marks) = (0, own.marks + 1),
             Entry::Saved(saved) => return Ok(own.on_saved(*saved)),
         }
@@ -171,33 +199,74 @@ impl State {
         turn: &mut Turn,
         records: impl Iterator<Item = Record<'a>>,
         skipped: &[u64],
+        is_typed: bool,
     ) -> Result<Bytes, String> {
-        let mut response = Response::begin(16 * (self.own.next - turn.entry) as usize);
+        let mut response = Response::begin(24 * (self.own.next - turn.entry) as usize);
         for record in records {
+            if is_typed && response.len() >= PART_BYTES {
+                Response::make_part(&mut response);
+                break;
+            }
             turn.offset = turn.entry + u64::from(record.offset_delta);
             let answer = match record.value {
                 None => Err(Void::Unreadable),
+                Some(change) if is_marked(&record) => {
+                    self.change_address(turn, change, skipped);
+                    turn.offset.encode(&mut turn.encoded);
+                    Ok(&turn.encoded[..])
+                }
                 Some(_) if skipped.contains(&turn.offset) => Err(Void::Skipped),
                 Some(command) if self.machine.apply(&mut self.own.books, turn, command) => {
                     Ok(&turn.encoded[..])
                 }
                 Some(_) => return Err("this program cannot read the command".into()),
             };
-            put_answer(&mut response, answer);
+            put_answer(&mut response, answer, is_typed);
         }
         turn.digest.write(&response);
         Ok(response.into())
     }
 
-    pub(crate) fn query(&self, turn: &mut Turn, queries: &[u8]) -> Bytes {
+    fn change_address(&mut self, turn: &mut Turn, change: &[u8], skipped: &[u64]) {
+        let books = &mut self.own.books;
+        match AddressChange::decode(change, turn.index) {
+            Some(AddressChange::Open(address)) => books.extend().channels.open(address),
+            Some(AddressChange::Close(address)) => {
+                let was_open = books.extend().channels.close(address);
+                if was_open && !skipped.contains(&turn.offset) {
+                    self.machine.closed(books, turn, address);
+                }
+            }
+            None => {}
+        }
+    }
+
+    pub(crate) fn details(&self, wall_ms: i64) -> ServiceDetails {
+        let books = &self.own.books;
+        let (gauges, line) = guarded(|| self.machine.describe()).unwrap_or_else(|why| (Vec::new(), why));
+        ServiceDetails {
+            addresses: books.channels().map_or(0, |of| of.addresses as u64),
+            refused_records: books.extension.as_ref().map_or(0, |of| of.refused.count),
+            time_ahead_ms: books.time_ms.saturating_sub(wall_ms).max(0) as u64,
+            gauges: gauges.into_iter().take(GAUGES_MAX).map(|(name, value)| (name.into(), value)).collect(),
+            status_line: line.chars().take(STATUS_CHARS_MAX).collect(),
+        }
+    }
+
+    pub(crate) fn query(&self, turn: &mut Turn, queries: &[u8], is_typed: bool) -> Bytes {
         let mut response = Response::begin(2 * queries.len());
-        for query in Items(queries).flatten() {
-            let answer = match guarded(|| self.machine.query(turn, query)) {
+        for (query, is_lookup) in RequestItems(queries) {
+            if is_typed && response.len() >= PART_BYTES {
+                Response::make_part(&mut response);
+                break;
+            }
+            let ask = if is_lookup { Machine::look_up } else { Machine::query };
+            let answer = match guarded(|| ask(&*self.machine, turn, query)) {
                 Ok(true) => Ok(&turn.encoded[..]),
                 Ok(false) => Err(Void::Unreadable),
                 Err(_) => Err(Void::Panicked),
             };
-            put_answer(&mut response, answer);
+            put_answer(&mut response, answer, is_typed);
         }
         response.into()
     }
@@ -205,7 +274,11 @@ impl State {
     /// Writes the snapshot: its format, rkyv's, the length and bytes of the engine's part, and the service's part.
     pub(crate) fn save(&self, out: &mut dyn Write) -> io::Result<()> {
         let own = put(Vec::new(), &self.own);
-        out.write_all(&[SNAPSHOT_FORMAT, format()])?;
+        let (version, own) = match &self.own.books.extension {
+            Some(extension) => (EXTENDED_FORMAT, put(own, extension)),
+            None => (SNAPSHOT_FORMAT, own),
+        };
+        out.write_all(&[version, format()])?;
         out.write_all(&(own.len() as u64).to_le_bytes())?;
         out.write_all(&own)?;
         guarded(|| self.machine.save(self.own.books.version, out)).map_err(io::Error::other)?
@@ -214,19 +287,27 @@ impl State {
     pub(crate) fn load(program: &Program, saved: &mut dyn Read) -> io::Result<Self> {
         let (mut formats, mut len, mut own) = ([0; 2], [0; 8], Vec::new());
         saved.read_exact(&mut formats)?;
-        if formats[0] != SNAPSHOT_FORMAT {
+        if !matches!(formats[0], SNAPSHOT_FORMAT | EXTENDED_FORMAT) {
             return Err(io::Error::other("a newer release of Highwater has written it; upgrade this node"));
         }
         check_format("the snapshot", formats[1]).map_err(io::Error::other)?;
         saved.read_exact(&mut len)?;
         (&mut *saved).take(u64::from_le_bytes(len)).read_to_end(&mut own)?;
-        let own: Own = postcard::from_bytes(&own).map_err(io::Error::other)?;
-        let mut outboxes = own.books.partitions.values().chain(own.books.topics.values());
-        if !(own.sessions.is_consistent() && outboxes.all(Outbox::is_consistent)) {
+        let (mut own, rest) = postcard::take_from_bytes::<Own>(&own).map_err(io::Error::other)?;
+        if formats[0] == EXTENDED_FORMAT {
+            own.books.extension = Some(postcard::from_bytes(rest).map_err(io::Error::other)?);
+        }
+        if !(own.sessions.is_consistent() && own.books.is_consistent()) {
             return Err(io::Error::other("it is damaged"));
         }
         if own.books.version > program.version {
             return Err(io::Error::other(too_new(own.books.version, program)));
+        }
+        if let Some((version, size)) = own.books.extension.as_ref().and_then(|of| of.command_size)
+            && size != program.sizes.command
+            && (version == program.version || own.books.unshipped_bytes().0 > 0)
+        {
+            return Err(io::Error::other(resized(size, program)));
         }
         let machine = guarded(|| (program.load)(own.books.version, saved)).map_err(io::Error::other)??;
         Ok(Self { machine, own })
@@ -250,6 +331,14 @@ impl Own {
         }
         Outcome::Nothing
     }
+}
+
+fn resized(size: u32, program: &Program) -> String {
+    format!(
+        "the layout of its `Command` has changed from {size} bytes to {}, so this program would misread commands. Keep \
+         the size by boxing what is new; or take a snapshot with the old program while nobody calls, and raise `VERSION`",
+        program.sizes.command
+    )
 }
 
 fn too_new(version: u32, program: &Program) -> String {

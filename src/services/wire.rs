@@ -2,21 +2,28 @@
 //!
 //! | | layout |
 //! |---|---|
-//! | request | the prefix of [`Access`], rkyv's format, a [`Request`], items |
+//! | request | the prefix of [`Access`], rkyv's format, perhaps [`Request::Typed`], a [`Request`], items |
 //! | response | a [`Response`], items |
-//! | entry | one record batch. The first key is 1, rkyv's format and a `Head`. Each value is a command or a timer's id |
+//! | entry | one record batch. The first key is 1, rkyv's format, a `Head`, and perhaps the size of the commands' type. Each value is a command, a timer's id or an address |
 //! | item | a length of 4 bytes, little-endian, and as many bytes; or a [`Void`] in place of the length |
+//! | marked item | a change of an address among commands, or a lookup among queries. In a request a `Void` precedes it, and in an entry it has a header |
 //!
 //! Types are in postcard's encoding, so their variants keep their order and their fields.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use highwater_metadata::services::Access;
 use highwater_shards::batch::{self, Attributes, BatchHeader, BatchWriter, HEADER_BYTES};
 use serde::{Deserialize, Serialize};
 
-use crate::message::{BYTES_MAX, check_format, format};
+use crate::message::{BYTES_MAX, check_format, format, is_format};
 
 const ENTRY_FORMAT: u8 = 1;
+/// Every release refuses with these words, by which a client recognises an older node.
+pub(crate) const UNKNOWN_REQUEST: &str = "the request is malformed, or from a newer release than this node's";
+/// The first byte of [`Response::Part`].
+const PART: u8 = 8;
 /// The most items in one request or entry.
 pub(crate) const ITEMS_MAX: usize = 2048;
 /// A request or a shipment takes no further item once it has this many bytes.
@@ -54,6 +61,32 @@ pub struct Saved {
     pub first: Option<u64>,
 }
 
+/// The sizes of a service's archived types. rkyv finds a value by its size, so it misreads one of another size.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TypeSizes {
+    pub(crate) command: u32,
+    pub(crate) query: u32,
+    pub(crate) answer: u32,
+}
+
+/// Asks for a channel's pushes from the number `next` on, and confirms the earlier ones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct PushPoll {
+    pub channel: u64,
+    /// A replica that has not applied this offset cannot know the channel.
+    pub opened_at: u64,
+    pub next: u64,
+}
+
+/// One message for some addresses of a channel.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct ChannelPush {
+    pub slots: Vec<u64>,
+    pub message: Bytes,
+}
+
 /// What is asked of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Request {
@@ -74,40 +107,60 @@ pub enum Request {
     Snapshot,
     /// Asks for the replica's [`Status`].
     Describe,
+    /// Precedes the request of a client that knows [`Response::Part`].
+    Typed(TypeSizes),
+    /// Waits for pushes.
+    Poll(PushPoll),
+    /// Orders the version of the leader's program, whatever other nodes have.
+    Upgrade,
+    /// Orders that the refused records are emitted again, or else dropped.
+    Release {
+        /// Whether they are emitted again.
+        is_retry: bool,
+    },
 }
 
 impl Request {
     fn access(&self) -> Access {
         match self {
-            Self::Open(_) | Self::Calls(_) => Access::Write,
+            Self::Open(_) | Self::Calls(_) | Self::Poll(_) | Self::Typed(_) => Access::Write,
             Self::Queries { is_stale: false } => Access::Read,
             Self::Queries { is_stale: true } => Access::ReadAnywhere,
             Self::Messages(..) | Self::Saved(_) => Access::Node,
-            Self::Snapshot => Access::Alter,
+            Self::Snapshot | Self::Upgrade | Self::Release { .. } => Access::Alter,
             Self::Describe => Access::Describe,
         }
     }
 
     /// Returns the request with its items.
     pub fn encode(&self, items: &[u8]) -> Bytes {
-        let mut out = Vec::with_capacity(48 + items.len());
+        self.encode_typed(None, items)
+    }
+
+    pub(crate) fn encode_typed(&self, sizes: Option<TypeSizes>, items: &[u8]) -> Bytes {
+        let mut out = Vec::with_capacity(64 + items.len());
         out.extend(self.access().prefix());
         out.push(format());
+        if let Some(sizes) = sizes {
+            out = put(out, &Self::Typed(sizes));
+        }
         let mut out = put(out, self);
         out.extend_from_slice(items);
         out.into()
     }
 
-    pub(crate) fn decode(frame: &[u8]) -> Result<(Self, &[u8]), String> {
-        let unknown = || "the request is malformed, or from a newer release than this node's".to_owned();
+    pub(crate) fn decode(frame: &[u8]) -> Result<(Self, Option<TypeSizes>, &[u8]), String> {
+        let unknown = || UNKNOWN_REQUEST.to_owned();
         let (&[.., format], rest) = frame.split_first_chunk::<{ Access::BYTES + 1 }>().ok_or_else(unknown)?;
-        let (request, bytes) = postcard::take_from_bytes::<Self>(rest).map_err(|_| unknown())?;
-        let mut left = Items(bytes);
+        let take = |bytes| postcard::take_from_bytes::<Self>(bytes).map_err(|_| unknown());
+        let (sizes, (request, bytes)) = match take(rest)? {
+            (Self::Typed(sizes), rest) => (Some(sizes), take(rest)?),
+            plain => (None, plain),
+        };
+        let mut left = RequestItems(bytes);
         let count = left.by_ref().take(ITEMS_MAX).count();
         let wants_items = matches!(request, Self::Calls(_) | Self::Queries { .. } | Self::Messages(..));
-        let is_whole = left.0.is_empty()
-            && Items(bytes).all(|item| item.is_ok())
-            && bytes.len() <= FULL_BYTES + BYTES_MAX + 4;
+        let is_whole = left.0.is_empty() && bytes.len() <= FULL_BYTES + BYTES_MAX + 8;
         // The node has checked the client's rights against the prefix alone.
         if Access::of(frame) != Some(request.access()) || !is_whole || wants_items != (count > 0) {
             return Err(unknown());
@@ -115,7 +168,7 @@ impl Request {
         if wants_items {
             check_format("the caller", format)?;
         }
-        Ok((request, bytes))
+        Ok((request, sizes, bytes))
     }
 }
 
@@ -128,16 +181,20 @@ pub enum Response {
     Opened(SessionId),
     /// The request may or may not take effect, and is to be repeated at the leader. The text says why.
     Again(String),
-    /// The session has ended.
+    /// The session or the channel has ended.
     Evicted,
     /// The request will never be taken.
     Refused(String),
     /// The partition stands still until an operator acts.
     Stopped(String),
-    /// Answers [`Request::Describe`].
+    /// Answers [`Request::Describe`]. [`ServiceDetails`] follow in place of items.
     Status(Box<Status>),
     /// Answers [`Request::Snapshot`] with the offset that the snapshot will have.
     Marked(u64),
+    /// The items answer only the first of the group. The others and all later groups have no effect under their numbers.
+    Part,
+    /// Answers [`Request::Poll`].
+    Pushes(Vec<ChannelPush>),
 }
 
 impl Response {
@@ -149,6 +206,15 @@ impl Response {
     /// Returns a buffer for [`Self::Done`], to which items are added.
     pub(crate) fn begin(capacity: usize) -> Vec<u8> {
         put(Vec::with_capacity(capacity + 1), &Self::Done)
+    }
+
+    /// Turns a buffer of [`Self::begin`] into a [`Self::Part`].
+    pub(crate) fn make_part(response: &mut [u8]) {
+        response[0] = PART;
+    }
+
+    pub(crate) fn is_part(response: &[u8]) -> bool {
+        response.first() == Some(&PART)
     }
 
     /// Returns the response and its items.
@@ -204,6 +270,25 @@ pub struct Status {
     pub ports: Vec<u16>,
 }
 
+/// What a replica adds to its [`Status`], unless its node has an older release.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct ServiceDetails {
+    pub addresses: u64,
+    pub refused_records: u64,
+    /// How far the log's time is ahead of the node's clock.
+    pub time_ahead_ms: u64,
+    pub gauges: BTreeMap<String, f64>,
+    pub status_line: String,
+}
+
+impl ServiceDetails {
+    /// Reads what follows a [`Response::Status`].
+    pub fn decode(bytes: &[u8]) -> Self {
+        postcard::from_bytes(bytes).unwrap_or_default()
+    }
+}
+
 /// Why a command or query has no answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Void {
@@ -219,6 +304,7 @@ pub enum Void {
 
 const VOIDS: [Void; 4] = [Void::Unreadable, Void::Skipped, Void::Panicked, Void::TooLarge];
 
+#[inline]
 pub(crate) fn put_item(out: &mut Vec<u8>, item: Result<&[u8], Void>) {
     let len = item.map_or_else(|void| u32::MAX - void as u32, |bytes| bytes.len() as u32);
     out.extend_from_slice(&len.to_le_bytes());
@@ -232,6 +318,7 @@ pub struct Items<'a>(pub &'a [u8]);
 impl<'a> Iterator for Items<'a> {
     type Item = Result<&'a [u8], Void>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let (len, rest) = self.0.split_first_chunk()?;
         let len = u32::from_le_bytes(*len);
@@ -242,6 +329,52 @@ impl<'a> Iterator for Items<'a> {
         self.0 = rest;
         Some(item)
     }
+}
+
+/// Iterates over a request's items, each with whether it is marked. It ends before a malformed one.
+pub(crate) struct RequestItems<'a>(pub &'a [u8]);
+
+impl RequestItems<'_> {
+    #[inline]
+    pub fn put(out: &mut Vec<u8>, item: &[u8], is_marked: bool) {
+        if is_marked {
+            put_item(out, Err(Void::Unreadable));
+        }
+        put_item(out, Ok(item));
+    }
+}
+
+impl<'a> Iterator for RequestItems<'a> {
+    type Item = (&'a [u8], bool);
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        let mut items = Items(self.0);
+        let item = match items.next()? {
+            Ok(item) => (item, false),
+            Err(_) => (items.next()?.ok()?, true),
+        };
+        self.0 = items.0;
+        Some(item)
+    }
+}
+
+/// Why a topic will never take a batch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum EmitRefusal {
+    TooLarge,
+    Invalid,
+    BadName,
+}
+
+/// A shipment of which a topic has refused some batches for good, and has taken all others.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct RefusedShipment {
+    pub topic: String,
+    pub number: u64,
+    pub producer: Option<u64>,
+    /// By partition. Without a route, all records count as partition 0.
+    pub batches: BTreeMap<u32, EmitRefusal>,
 }
 
 /// Where a partition's output goes.
@@ -278,6 +411,19 @@ pub(crate) enum Entry {
     Mark(u32),
     Saved(Saved),
     Version(u32),
+    /// Calls that may get a [`Response::Part`], and may be marked. This and all below need `FeatureLevel::PUSHES`.
+    TypedCalls(Calls),
+    /// Channels have received their pushes below a number, or are cut off.
+    Channels {
+        confirmed: Vec<(u64, u64)>,
+        silent: Vec<u64>,
+    },
+    /// Tells the service of the dead addresses in the values, unless it has heard of them.
+    Closed,
+    Refused(Box<RefusedShipment>),
+    Release {
+        is_retry: bool,
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -287,38 +433,50 @@ pub(crate) struct Head {
     /// How far the leader had applied the log, and its digest there.
     pub check: (u64, u64),
     pub entry: Entry,
+    /// The size of the leader's type of commands. Older releases neither write nor read it.
+    #[serde(skip)]
+    pub command_size: Option<u32>,
 }
 
 impl Head {
-    /// Returns the entry as a batch. `bytes` is about the size of the values.
+    /// Returns the entry as a batch. `bytes` is about the size of the values, which say whether they are marked.
     pub fn encode<'a>(
         &self,
         time_ms: i64,
         bytes: usize,
-        mut values: impl Iterator<Item = Option<&'a [u8]>>,
+        mut values: impl Iterator<Item = (Option<&'a [u8]>, bool)>,
     ) -> Bytes {
-        let key = put(Vec::from([ENTRY_FORMAT, format()]), self);
+        let key = put(Vec::with_capacity(64), &(ENTRY_FORMAT, format(), self, self.command_size));
         let mut batch = BatchWriter::with_capacity(key.len() + 16 + bytes + bytes / 2);
-        batch.push(time_ms, Some(&key), values.next().flatten(), &[]);
-        values.for_each(|value| batch.push(time_ms, None, value, &[]));
+        let mut push = |key, (value, is_marked)| {
+            batch.push(time_ms, key, value, if is_marked { &[(b"", None)] } else { &[] })
+        };
+        push(Some(&key[..]), values.next().unwrap_or_default());
+        values.for_each(|value| push(None, value));
         batch.finish(Attributes::default(), None)
     }
 
     /// Returns `None` for a batch that no service has written.
     pub fn decode(header: &BatchHeader, batch: &[u8]) -> Result<Option<Self>, String> {
-        // A transaction leaves its marker also in a partition that has refused its records.
-        if header.attributes.is_control() {
+        // Such a batch may be the marker that a transaction leaves also in a partition that has refused its records.
+        if header.producer.is_some() || header.attributes != Attributes::default() {
             return Ok(None);
         }
         let first = records(header, batch).next().and_then(|record| record.key);
-        let Some((&[entry_format, format], head)) = first.and_then(<[u8]>::split_first_chunk) else {
+        let Some(&[ENTRY_FORMAT, format, ref head @ ..]) = first else { return Ok(None) };
+        if !is_format(format) {
             return Ok(None);
-        };
-        let newer = || "a newer release of Highwater has written it; upgrade this node".to_owned();
-        let head =
-            postcard::from_bytes(head).ok().filter(|_| entry_format == ENTRY_FORMAT).ok_or_else(newer)?;
-        check_format("the log", format).map(|()| Some(head))
+        }
+        let (head, rest) = postcard::take_from_bytes::<Self>(head)
+            .map_err(|_| "a newer release of Highwater has written it, or no service has")?;
+        check_format("the log", format)?;
+        Ok(Some(Self { command_size: postcard::from_bytes(rest).unwrap_or(None), ..head }))
     }
+}
+
+/// Whether an entry's record has a header. Without one, a record ends in their count.
+pub(crate) fn is_marked(record: &batch::Record<'_>) -> bool {
+    record.bytes.last() != Some(&0)
 }
 
 /// Returns the records of a batch of a service's topics, which are never compressed.

@@ -118,7 +118,7 @@ impl Partition {
                     cx.now,
                     Done::Loaded(load.read(&mut self.snapshots).map_err(|error| error.to_string())),
                 ),
-                Output::Free(_) => {}
+                Output::Free(_) | Output::RaiseLevel(_) | Output::HandOver(..) => {}
             }
         }
     }

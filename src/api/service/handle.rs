@@ -19,8 +19,9 @@ use crossbeam_queue::SegQueue;
 use highwater_services::caller::{Caller, Failed, Mode, Why};
 use highwater_services::keys::Key;
 use highwater_services::message::{BYTES_MAX, Message, Reply};
-use highwater_services::service::Service;
-use highwater_services::wire::{Items, Response, Void};
+use highwater_services::pushes::AddressChange;
+use highwater_services::service::{Lookup, Service};
+use highwater_services::wire::{Items, Response, TypeSizes};
 use highwater_shards::ids::{NodeId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::clock;
@@ -28,6 +29,7 @@ use highwater_shards::reactor::outside::Answers;
 use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
 
+use super::senders::ChannelSlot;
 use crate::api::gathering::{Gathering, Interest};
 use crate::api::roads::Roads;
 use crate::api::site::Site;
@@ -44,30 +46,38 @@ const MODES: [Mode; 3] = [Mode::Calls, Mode::Queries, Mode::Stale];
 /// A token has the lane's index in its high bits, and the caller's own token below.
 const LANE_SHIFT: u32 = 44;
 
-thread_local!(static BUFFER: RefCell<AlignedVec> = RefCell::default());
+thread_local!(pub(super) static BUFFER: RefCell<AlignedVec> = RefCell::default());
 
 /// The outcome of a group of calls.
 #[derive(Debug, Default)]
 struct Ticket {
-    answers: OnceLock<Result<Answered>>,
+    outcome: OnceLock<GroupOutcome>,
     waiting: SegQueue<std::task::Waker>,
     interest: Interest,
+    /// For queries, the calls that have to end before they are sent.
+    after: Option<Arc<Self>>,
+    /// For calls, whether queries wait for them, and whether they open or close addresses.
+    is_followed: AtomicBool,
+    has_addresses: AtomicBool,
 }
 
-/// The items of a response, and where each begins.
-type Answered = (Bytes, Vec<u32>);
+#[derive(Debug)]
+struct GroupOutcome {
+    /// The answers as items, and where each begins.
+    items: Bytes,
+    starts: Vec<usize>,
+    /// Why the other calls have none.
+    error: Option<Error>,
+}
 
 impl Ticket {
-    fn end(&self, outcome: Result<Bytes>) {
-        let index = |bytes: Bytes| {
-            let (mut items, mut starts) = (Items(&bytes), vec![0]);
-            while items.next().is_some() {
-                starts.push((bytes.len() - items.0.len()) as u32);
-            }
-            (bytes, starts)
-        };
+    fn end(&self, items: Bytes, error: Option<Error>) {
+        let (mut left, mut starts) = (Items(&items), Vec::with_capacity(Items(&items).count()));
+        while let (start, Some(_)) = (items.len() - left.0.len(), left.next()) {
+            starts.push(start);
+        }
         // The first outcome counts.
-        let _ = self.answers.set(outcome.map(index));
+        let _ = self.outcome.set(GroupOutcome { items, starts, error });
         fence(Ordering::SeqCst);
         std::iter::from_fn(|| self.waiting.pop()).for_each(std::task::Waker::wake);
     }
@@ -96,11 +106,12 @@ impl<T: Reply> Answering<T> {
             Error::new(ErrorKind::Invalid, "the service's answer is not of the type that this handle has")
                 .unknown()
         };
-        Some(self.ticket.answers.get()?.as_ref().map_err(Clone::clone).and_then(|(bytes, starts)| {
-            let item = starts.get(self.position).and_then(|start| Items(&bytes[*start as usize..]).next());
-            let item = item.ok_or_else(unreadable)?.map_err(|void: Void| error_of("", void.failed()))?;
-            BUFFER.with_borrow_mut(|buffer| T::decode(item, buffer)).ok_or_else(unreadable)
-        }))
+        let GroupOutcome { items, starts, error } = self.ticket.outcome.get()?;
+        Some(match starts.get(self.position).and_then(|start| Items(&items[*start..]).next()) {
+            Some(Ok(item)) => BUFFER.with_borrow_mut(|buffer| T::decode(item, buffer)).ok_or_else(unreadable),
+            Some(Err(void)) => Err(error_of("", void.failed())),
+            None => Err(error.clone().unwrap_or_else(unreadable)),
+        })
     }
 
     /// Blocks this thread until the answer is there.
@@ -125,6 +136,7 @@ impl<T: Reply> Future for Answering<T> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T>> {
         let again = || {
             self.ticket.interest.on_poll();
+            self.ticket.after.iter().for_each(|calls| calls.interest.on_poll());
             self.ticket.waiting.push(cx.waker().clone());
             fence(Ordering::SeqCst);
             self.look()
@@ -133,7 +145,7 @@ impl<T: Reply> Future for Answering<T> {
     }
 }
 
-fn error_of(prefix: &str, Failed { why, words, is_doubtful }: Failed) -> Error {
+fn error_of(prefix: &str, Failed { why, words, is_doubtful, .. }: Failed) -> Error {
     let kind = match why {
         Why::TimedOut => ErrorKind::TimedOut,
         Why::Evicted => ErrorKind::Evicted,
@@ -150,13 +162,15 @@ fn error_of(prefix: &str, Failed { why, words, is_doubtful }: Failed) -> Error {
 /// order in which they were made, and those that are made while others are under way travel together.
 #[non_exhaustive]
 pub struct ServiceHandle<S> {
-    lanes: Arc<Lanes>,
+    pub(super) lanes: Arc<Lanes>,
+    may_read: bool,
+    pub(super) may_write: bool,
     service: PhantomData<fn(S)>,
 }
 
 impl<S> Clone for ServiceHandle<S> {
     fn clone(&self) -> Self {
-        Self { lanes: Arc::clone(&self.lanes), service: PhantomData }
+        Self { lanes: Arc::clone(&self.lanes), ..*self }
     }
 }
 
@@ -168,7 +182,16 @@ impl<S> fmt::Debug for ServiceHandle<S> {
 
 impl<S: Service> ServiceHandle<S> {
     pub(in crate::api) fn open(site: &Arc<Site>, name: &str) -> Result<Self> {
-        Lanes::open(site, name, TIMEOUT).map(|lanes| Self { lanes, service: PhantomData })
+        let lanes = Lanes::open(site, name, TypeSizes::of::<S>(), TIMEOUT)?;
+        Ok(Self { lanes, may_read: true, may_write: true, service: PhantomData })
+    }
+
+    /// Returns a clone for a user with these rights on the service's topic.
+    pub(in crate::api) fn restricted(&self, may_read: bool, may_write: bool) -> Result<Self> {
+        if !may_read && !may_write {
+            return Err(Error::denied(&self.lanes.name));
+        }
+        Ok(Self { may_read, may_write, ..self.clone() })
     }
 
     /// Returns another handle, whose calls fail if they have no answer after `time`. The default is 120 s.
@@ -176,8 +199,11 @@ impl<S: Service> ServiceHandle<S> {
     /// # Errors
     /// When the service has been deleted.
     pub fn with_timeout(&self, time: Duration) -> Result<Self> {
-        let lanes = Lanes::open(&self.lanes.site, &self.lanes.name, time.min(30 * TIMEOUT))?;
-        Ok(Self { lanes, service: PhantomData })
+        let Lanes { site, name, .. } = &*self.lanes;
+        if !self.is_current() {
+            return Err(super::deleted(name));
+        }
+        Ok(Self { lanes: Lanes::open(site, name, TypeSizes::of::<S>(), time.min(30 * TIMEOUT))?, ..*self })
     }
 
     /// Whether the service has not been deleted since the handle was opened.
@@ -192,33 +218,65 @@ impl<S: Service> ServiceHandle<S> {
 
     /// Has the partition of `key` apply a command. This neither blocks nor allocates.
     pub fn call(&self, key: impl Key, command: &S::Command) -> Answering<S::Answer> {
-        self.lanes.begin(&key, Mode::Calls, command)
+        self.begin(&key, Mode::Calls, command, false)
     }
 
-    /// Asks the partition of `key`. The answer reflects every call that anybody had an answer to before. This costs a
-    /// commit, which queries at the same time share.
+    /// Asks the partition of `key`. The answer reflects this handle's earlier calls, and every call that anybody had an
+    /// answer to before. This costs a commit, which queries at the same time share.
     pub fn query(&self, key: impl Key, query: &S::Query) -> Answering<S::Answer> {
-        self.lanes.begin(&key, Mode::Queries, query)
+        self.begin(&key, Mode::Queries, query, false)
     }
 
     /// Asks the nearest replica, which may be behind: this node's, or else the leader.
     pub fn query_stale(&self, key: impl Key, query: &S::Query) -> Answering<S::Answer> {
-        self.lanes.begin(&key, Mode::Stale, query)
+        self.begin(&key, Mode::Stale, query, false)
+    }
+
+    fn begin<T>(&self, key: &impl Key, mode: Mode, message: &impl Message, is_marked: bool) -> Answering<T> {
+        let is_allowed = if mode == Mode::Calls { self.may_write } else { self.may_read };
+        if !is_allowed {
+            return self.lanes.answering(Err(Error::denied(&self.lanes.name)));
+        }
+        let partition = key.partition(self.partitions());
+        self.lanes.answering(BUFFER.with_borrow_mut(|buffer| {
+            message.encode(buffer);
+            self.lanes.push(partition, mode, (buffer, is_marked), WAITING_BYTES_MAX)
+        }))
     }
 }
 
-struct Lanes {
+impl<S: Lookup> ServiceHandle<S> {
+    /// Like [`Self::query`], with the types of [`Lookup`].
+    pub fn look_up(&self, key: impl Key, request: &S::Request) -> Answering<S::Response> {
+        self.begin_lookup(&key, Mode::Queries, request)
+    }
+
+    /// Like [`Self::query_stale`], with the types of [`Lookup`].
+    pub fn look_up_stale(&self, key: impl Key, request: &S::Request) -> Answering<S::Response> {
+        self.begin_lookup(&key, Mode::Stale, request)
+    }
+
+    fn begin_lookup(&self, key: &impl Key, mode: Mode, request: &S::Request) -> Answering<S::Response> {
+        const { assert!(S::LOOKUP.is_some(), "set `Service::LOOKUP` to `Some(LookupFn::new())`") };
+        self.begin(key, mode, request, true)
+    }
+}
+
+pub(super) struct Lanes {
     this: Weak<Self>,
-    name: String,
-    site: Arc<Site>,
-    roads: Roads,
+    pub name: String,
+    pub site: Arc<Site>,
+    pub roads: Roads,
+    /// One for each partition.
+    pub channels: Vec<ChannelSlot>,
     lanes: Vec<Lane>,
     has_ended: AtomicBool,
 }
 
 struct Lane {
     state: Mutex<State>,
-    responses: SegQueue<(u64, Answer)>,
+    /// `None` only asks for a look at the lane.
+    responses: SegQueue<Option<(u64, Answer)>>,
 }
 
 struct State {
@@ -238,7 +296,7 @@ impl Answers for Post {
     fn on_answer(&self, Token(token): Token, answer: Answer) {
         let Some(lanes) = self.0.upgrade() else { return };
         let index = (token >> LANE_SHIFT) as usize;
-        lanes.lanes[index].responses.push((token & ((1 << LANE_SHIFT) - 1), answer));
+        lanes.lanes[index].responses.push(Some((token & ((1 << LANE_SHIFT) - 1), answer)));
         lanes.catch_up(index);
     }
 
@@ -249,12 +307,12 @@ impl Answers for Post {
 }
 
 impl Lanes {
-    fn open(site: &Arc<Site>, name: &str, timeout: Duration) -> Result<Arc<Self>> {
+    fn open(site: &Arc<Site>, name: &str, sizes: TypeSizes, timeout: Duration) -> Result<Arc<Self>> {
         let image = site.image();
         let topic = image.topic(name).ok_or_else(|| Error::no_service(name))?;
         let nonce = entropy().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
         let lane = |mode| {
-            let caller = Caller::new(mode, u64::from_ne_bytes(nonce), timeout);
+            let caller = Caller::new(mode, u64::from_ne_bytes(nonce), timeout).typed(sizes);
             let state = Mutex::new(State {
                 caller,
                 node: None,
@@ -270,6 +328,7 @@ impl Lanes {
             site: Arc::clone(site),
             roads: Roads::new(topic, site, Arc::new(Post(this.clone()))),
             lanes: topic.partitions.iter().flat_map(|_| MODES.map(lane)).collect(),
+            channels: topic.partitions.iter().map(|_| ChannelSlot::default()).collect(),
             has_ended: AtomicBool::new(site.has_stopped()),
         }))
     }
@@ -278,34 +337,57 @@ impl Lanes {
         (self.lanes.len() / MODES.len()) as u32
     }
 
-    fn begin<T>(self: &Arc<Self>, key: &impl Key, mode: Mode, message: &impl Message) -> Answering<T> {
-        let partition = key.partition(self.partitions());
-        let pushed = BUFFER.with_borrow_mut(|buffer| {
-            message.encode(buffer);
-            self.push(partition, mode, buffer)
-        });
-        let (ticket, position) = pushed.unwrap_or_else(|(kind, why)| {
+    pub fn error(&self, partition: u32, kind: ErrorKind, why: &str) -> Error {
+        Error::new(kind, format!("service {}:{partition}: {why}", self.name))
+    }
+
+    #[inline]
+    fn answering<T>(self: &Arc<Self>, pushed: Result<(Arc<Ticket>, usize)>) -> Answering<T> {
+        let (ticket, position) = pushed.unwrap_or_else(|error| {
             let ticket = Arc::new(Ticket::default());
-            ticket.end(Err(Error::new(kind, format!("service {}:{partition}: {why}", self.name))));
+            ticket.end(Bytes::new(), Some(error));
             (ticket, 0)
         });
         Answering { ticket, position, lanes: Arc::clone(self), answer: PhantomData }
+    }
+
+    /// Sends a change among the calls. Its answer is its offset.
+    pub fn change_address(self: &Arc<Self>, change: AddressChange) -> Result<Answering<u64>> {
+        let (address, bytes_max) = match change {
+            AddressChange::Open(address) => (address, WAITING_BYTES_MAX),
+            AddressChange::Close(address) => (address, usize::MAX),
+        };
+        let pushed = self.push(address.partition(), Mode::Calls, (&change.encode(), true), bytes_max)?;
+        Ok(self.answering(Ok(pushed)))
     }
 
     fn push(
         &self,
         partition: u32,
         mode: Mode,
-        item: &[u8],
-    ) -> Result<(Arc<Ticket>, usize), (ErrorKind, &'static str)> {
-        let index = partition as usize * MODES.len() + mode as usize;
-        let lane = self.lanes.get(index).ok_or((ErrorKind::Unknown, "there is no such partition"))?;
-        if item.len() > BYTES_MAX {
-            return Err((ErrorKind::Invalid, "a command or query may have 512 KiB"));
+        item: (&[u8], bool),
+        bytes_max: usize,
+    ) -> Result<(Arc<Ticket>, usize)> {
+        let first = partition as usize * MODES.len();
+        let index = first + mode as usize;
+        let unknown = || self.error(partition, ErrorKind::Unknown, "there is no such partition");
+        let lane = self.lanes.get(index).ok_or_else(unknown)?;
+        if item.0.len() > BYTES_MAX {
+            return Err(self.error(partition, ErrorKind::Invalid, "a command or query may have 512 KiB"));
         }
+        let after = if mode == Mode::Queries { self.follow_calls(first) } else { None };
+        let suits = |ticket: &Arc<Ticket>| {
+            after
+                .as_ref()
+                .is_none_or(|calls| ticket.after.as_ref().is_some_and(|own| Arc::ptr_eq(own, calls)))
+        };
+        let begin = || (clock::now(), Arc::new(Ticket { after: after.clone(), ..Ticket::default() }));
         let mut state = lane.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let pushed = (state.caller.bytes() < WAITING_BYTES_MAX).then(|| {
-            let (ticket, position) = state.caller.push(item, || (clock::now(), Arc::default()));
+        let pushed = (state.caller.bytes() < bytes_max).then(|| {
+            let (ticket, position) = state.caller.push_with(item, suits, begin);
+            if item.1 && mode == Mode::Calls {
+                ticket.has_addresses.store(true, Ordering::Relaxed);
+            }
             (Arc::clone(ticket), position)
         });
         if matches!(pushed, Some((_, 0))) {
@@ -314,10 +396,18 @@ impl Lanes {
             drop(state);
         }
         self.catch_up(index);
-        pushed.ok_or((
-            ErrorKind::Overloaded,
-            "16 MiB of this handle's calls wait already; await some answers first",
-        ))
+        let why = "16 MiB of this handle's calls wait already; await some answers first";
+        pushed.ok_or_else(|| self.error(partition, ErrorKind::Overloaded, why))
+    }
+
+    /// Returns the lane's last calls that are under way. Their end resumes the partition's queries.
+    fn follow_calls(&self, index: usize) -> Option<Arc<Ticket>> {
+        let state = self.lanes[index].state.lock().unwrap_or_else(PoisonError::into_inner);
+        let calls = state.caller.newest_group().cloned();
+        calls.iter().for_each(|calls| calls.is_followed.store(true, Ordering::Relaxed));
+        drop(state);
+        self.catch_up(index);
+        calls
     }
 
     /// Handles the lane's responses, unless another thread has the lock and will.
@@ -336,7 +426,7 @@ impl Lanes {
 
     fn work(&self, index: usize, mut state: MutexGuard<'_, State>) {
         let (now, partition) = (clock::now(), (index / MODES.len()) as u32);
-        while let Some((token, answer)) = self.lanes[index].responses.pop() {
+        for (token, answer) in std::iter::from_fn(|| self.lanes[index].responses.pop()).flatten() {
             let response = match answer {
                 Answer::Called(Ok(response)) => Response::decode(&response),
                 Answer::Called(Err(error)) => (Response::Again(super::words_of(error)), Bytes::new()),
@@ -371,17 +461,35 @@ impl Lanes {
         }
         drop(state);
         for (ticket, outcome) in groups {
-            ticket.end(outcome.map_err(|failed| match &ended {
-                Some(error) if failed.is_doubtful => error.clone().unknown(),
-                Some(error) => error.clone(),
-                None => error_of(&format!("service {}:{partition}: ", self.name), failed),
-            }));
+            match outcome {
+                Ok(items) => ticket.end(items, None),
+                Err(failed) => self.fail(partition, &ticket, failed, ended.as_ref()),
+            }
+            if ticket.is_followed.load(Ordering::Relaxed) {
+                let queries = index + Mode::Queries as usize;
+                self.lanes[queries].responses.push(None);
+                self.catch_up(queries);
+            }
         }
+    }
+
+    /// `ended` says why the handle as a whole has failed, if it has.
+    fn fail(&self, partition: u32, ticket: &Ticket, failed: Failed, ended: Option<&Error>) {
+        if ticket.has_addresses.load(Ordering::Relaxed) {
+            self.channels[partition as usize].on_failed_change();
+        }
+        let answered = failed.answered.clone();
+        let error = match ended {
+            Some(error) if failed.is_doubtful => error.clone().unknown(),
+            Some(error) => error.clone(),
+            None => error_of(&format!("service {}:{partition}: ", self.name), failed),
+        };
+        ticket.end(answered, Some(error));
     }
 
     fn send(&self, index: usize, state: &mut State, now: Instant) -> Result<()> {
         let (image, partition) = (self.site.image(), (index / MODES.len()) as u32);
-        let topic = image.topic_by_id(self.roads.id).ok_or_else(|| Error::deleted(&self.name))?;
+        let topic = image.topic_by_id(self.roads.id).ok_or_else(|| super::deleted(&self.name))?;
         let of = topic.partition(PartitionIndex(partition));
         let is_near = MODES[index % MODES.len()] == Mode::Stale
             && !state.needs_leader
@@ -413,8 +521,12 @@ impl Lanes {
         Ok(())
     }
 
-    /// Whether the next group waits for further calls.
+    /// Whether the next group waits for further calls, or its queries for earlier ones.
     fn holds(&self, index: usize, state: &State, now: Instant) -> bool {
+        let after = state.caller.next_group().and_then(|ticket| ticket.after.as_ref());
+        if after.is_some_and(|calls| calls.outcome.get().is_none()) {
+            return true;
+        }
         state.gathering.holds_until(now).and(state.caller.open_group()).is_some_and(|ticket| {
             let this = self.this.clone();
             ticket.interest.hold(move || this.upgrade().into_iter().for_each(|this| this.resume(index, None)))

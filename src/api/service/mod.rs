@@ -47,6 +47,8 @@
 //! cores, and [`testing`](crate::testing) runs it under faults.
 
 mod handle;
+mod receiver;
+mod senders;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,17 +57,20 @@ use highwater_host::{NO_REPLICA, NO_SERVICE};
 use highwater_shards::mail::PartitionError;
 
 pub use self::handle::{Answering, ServiceHandle};
+pub use self::receiver::PushReceiver;
+pub use highwater_services::emit::Emit;
 pub use highwater_services::keys::{Key, partition};
 pub use highwater_services::message::{Message, Reply};
-pub use highwater_services::service::{Service, Step};
+pub use highwater_services::pushes::Address;
+pub use highwater_services::service::{Lookup, LookupFn, Pushing, Service, Step};
 pub use rkyv::{self, Archived};
 
-use super::site::Site;
+use super::site::{CHANGE_MAX, Site};
 use super::topic::Topic;
 use crate::config::{Cluster, Mode};
 use crate::handle::{Error, ErrorKind, Result};
-use crate::metadata::image::Image;
-use crate::metadata::request::NewTopic;
+use crate::metadata::image::{FeatureLevel, Image};
+use crate::metadata::request::{NewTopic, Request};
 use crate::metadata::services::{Purpose, snapshots_of};
 use crate::metadata::topic_config::SERVICE;
 
@@ -80,6 +85,10 @@ fn words_of(error: PartitionError) -> String {
         PartitionError::NotLeader | PartitionError::TimedOut => "the node cannot be reached".into(),
         error => error.to_string(),
     }
+}
+
+pub(super) fn deleted(name: &str) -> Error {
+    Error::new(ErrorKind::Unknown, format!("the service `{name}` was deleted, with its state"))
 }
 
 /// Refuses a topic that only a service may change.
@@ -104,7 +113,10 @@ pub(super) async fn create(
 ) {
     for attempt in 1.. {
         let created = try_to_create(&site, &log).await;
-        if let (Err(error), QUIET_ATTEMPTS) = (&created, attempt) {
+        if let Err(error) = &created
+            && (attempt == QUIET_ATTEMPTS
+                || (error.kind() == ErrorKind::Exists && *outcome.borrow() != created))
+        {
             tracing::warn!("the topics of the service {} cannot be created yet: {error}", log.name);
         }
         outcome.send_modify(|old| *old = created);
@@ -130,6 +142,8 @@ async fn try_to_create(site: &Arc<Site>, log: &NewTopic) -> Result<()> {
         }
         topic
     };
+    let wanted = log.partitions;
+    prepare(site, &log.name).await?;
     let log = ensure(site, with(log.clone(), Purpose::Log), Purpose::Log).await?;
     // Snapshots replace records that are on disk, so they are flushed whatever the log's durability is.
     let config = vec![("highwater.durability".into(), Some("fsync".into()))];
@@ -148,6 +162,35 @@ async fn try_to_create(site: &Arc<Site>, log: &NewTopic) -> Result<()> {
         let words =
             format!("`{}` is left from a service with fewer partitions; delete both topics", snapshots.name);
         return Err(Error::new(ErrorKind::Exists, words));
+    }
+    if let Some(wanted) = wanted.filter(|_| wanted != partitions) {
+        let words = format!(
+            "the service `{}` has {} partitions, and this program asks for {wanted}. Keys would leave their state behind, \
+             so keep the number, or give the service a new name",
+            log.name,
+            log.partitions.len()
+        );
+        return Err(Error::new(ErrorKind::Exists, words));
+    }
+    Ok(())
+}
+
+/// Makes sure that a new service cannot load the state of a deleted one, and has the newest format that all nodes know.
+async fn prepare(site: &Site, name: &str) -> Result<()> {
+    let (image, snapshots) = (site.image(), snapshots_of(name));
+    if image.topic(name).is_some() {
+        return Ok(());
+    }
+    if image.topic(&snapshots).is_some_and(|topic| Purpose::of(topic) == Some(Purpose::Snapshots)) {
+        let words =
+            format!("the service `{name}` was deleted; to begin it anew, delete the topic `{snapshots}` too");
+        return Err(Error::new(ErrorKind::Exists, words));
+    }
+    if image.feature_level < FeatureLevel::PUSHES {
+        // The service also runs if a node is too old for this.
+        site.client
+            .ask(Request::SetFeatureLevel { level: FeatureLevel::PUSHES.0, timeout: CHANGE_MAX })
+            .await;
     }
     Ok(())
 }

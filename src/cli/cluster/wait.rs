@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use super::status::{Node, Status};
-use crate::cli::admin::{self, report};
+use crate::cli::admin::{self, Admin as _, report};
 use crate::cli::output::{count, printable, refused};
 use crate::cli::progress::Progress;
 use crate::cli::{AdminArgs, damage, moves, set_aside, topic};
@@ -72,9 +72,20 @@ fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<(Status, I
     // Damage comes first, because it can be why replicas are out of sync.
     let aside = check_damage(admin)?;
     match behind {
-        0 => Ok((status, aside)),
+        0 => check_services(admin).map(|()| (status, aside)),
         _ => Err(refused(format!("a replica is out of sync in {}", count(behind, "partition")))),
     }
+}
+
+/// Fails while a replica of a service could not take over yet. A node of an older release does not say.
+fn check_services(admin: &AdminArgs) -> Result<(), Failure> {
+    let answer = admin::Client::new(admin)?.get("/cluster/services")?;
+    if answer.status == 404 {
+        return Ok(());
+    }
+    let all: serde_json::Value = answer.read()?;
+    let unready = all["services"].as_array().into_iter().flatten().find_map(|of| of["unready"][0].as_str());
+    unready.map_or(Ok(()), |why| Err(refused(printable(why))))
 }
 
 /// Fails while a replica is damaged, or is elected and does not lead yet. Returns what is set aside.

@@ -125,7 +125,7 @@ impl Terms {
             Request::Login(_) => (REQUEST_TIMEOUT, false, 0, |_| {
                 Reply::Login(Verdict::Unavailable("only a client's session can log in".to_owned()))
             }),
-            Request::Store(_) | Request::Tier(_) => {
+            Request::Store(_) | Request::Tier(_) | Request::HandOver(_) => {
                 (REQUEST_TIMEOUT, false, 1, |results| Reply::Store(results.only()))
             }
             Request::Operation(_) => {
@@ -238,6 +238,7 @@ impl Plan {
             Request::Queues(changes) => queues::changes(&mut plan, changes, basis.image),
             Request::Tier(change) => tiers::change(&mut plan, change, basis.image),
             Request::Balance(changes) => partitions::balance(&mut plan, changes, basis.image),
+            Request::HandOver(handover) => plan.push(Command::HandOver(vec![*handover]), vec![0], 1),
             Request::Login(_) => {}
             Request::Operation(_) => {
                 plan.refuse(0, Refusal::new(Why::InvalidRequest, "only a running node can answer this"))

@@ -216,6 +216,7 @@ fn reply(request: Request) -> Reply {
         | Request::SetFeatureLevel { .. }
         | Request::Store(_)
         | Request::Balance(_)
+        | Request::HandOver(_)
         | Request::Tier(_) => {
             panic!("Kafka's protocol has nothing that asks for this")
         }

@@ -188,8 +188,10 @@ async fn answer(
     if request.method() != Method::GET && request.method() != Method::HEAD {
         return not_allowed("GET, HEAD", "only GET is answered here\n");
     }
-    if matches!(path, "/cluster/layout" | "/cluster/moving" | "/cluster/damage" | "/cluster/cores")
-        || balance::is_route(path)
+    if matches!(
+        path,
+        "/cluster/layout" | "/cluster/moving" | "/cluster/damage" | "/cluster/cores" | "/cluster/services"
+    ) || balance::is_route(path)
     {
         if request.extensions().get::<guard::Superuser>().is_none()
             && let Err((status, why)) = page::check_host(&page.hosts, request.headers())
@@ -201,6 +203,9 @@ async fn answer(
         }
         if path == "/cluster/cores" {
             return operations::respond(Ok(page.placement().await));
+        }
+        if path == "/cluster/services" {
+            return typed(StatusCode::OK, "application/json", page.services(String::new()).await);
         }
         if path == "/cluster/damage" {
             return damage::look(page).await;

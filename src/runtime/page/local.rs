@@ -144,7 +144,8 @@ impl Local {
                 }
                 return Err("this node has no bucket".into());
             }
-            Query::Services => return Ok(seal(SCHEMA, &self.services().await)),
+            Query::Services => return Ok(seal(SCHEMA, &self.services().await.0)),
+            Query::ServiceDetails => return Ok(seal(SCHEMA, &self.services().await.1)),
             Query::SetAside { .. } => return Ok(seal(SCHEMA, &self.set_aside.list().await)),
             Query::SetAsideFiles(of, order) => {
                 return Ok(seal(SCHEMA, &self.set_aside.carry_out(of, order).await));
@@ -173,6 +174,7 @@ impl Local {
             | Query::Move(_)
             | Query::Handoffs
             | Query::Services
+            | Query::ServiceDetails
             | Query::Bucket
             | Query::SetAside { .. }
             | Query::SetAsideFiles(..)

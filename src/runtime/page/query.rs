@@ -56,6 +56,8 @@ pub enum Query {
     Io,
     /// Requests an `Option<StallFigures>` for each shard.
     Stalls,
+    /// Requests the `ServiceDetails` of each replica of a service, by partition.
+    ServiceDetails,
 }
 
 /// The longest of a shard's recent stalls.

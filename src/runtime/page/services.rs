@@ -1,7 +1,9 @@
 //! The view of services.
 
-use futures_util::future::join_all;
-use highwater_services::wire::{Request, Response, Status};
+use std::collections::BTreeMap;
+
+use futures_util::future::{join, join_all};
+use highwater_services::wire::{Request, Response, ServiceDetails, Status};
 use highwater_shards::ids::{PartitionId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::reactor::clock;
@@ -14,7 +16,9 @@ use crate::metadata::services::Purpose;
 use crate::runtime::services::Service;
 
 impl Local {
-    pub(super) async fn services(&self) -> Vec<(PartitionId, Status)> {
+    pub(super) async fn services(
+        &self,
+    ) -> (BTreeMap<PartitionId, Status>, BTreeMap<PartitionId, ServiceDetails>) {
         let image = self.image();
         let is_log = |id: &PartitionId| {
             image.topic_by_id(id.topic).is_some_and(|topic| Purpose::of(topic) == Some(Purpose::Log))
@@ -23,8 +27,8 @@ impl Local {
             let op = Op::Call(Request::Describe.encode(&[]));
             let answer = messages::run(self.gates.get(usize::from(shard.0))?, partition, op).await.ok()?;
             let Answer::Called(Ok(response)) = answer else { return None };
-            let (Response::Status(status), _) = Response::decode(&response) else { return None };
-            Some((partition, *status))
+            let (Response::Status(status), rest) = Response::decode(&response) else { return None };
+            Some(((partition, *status), (partition, ServiceDetails::decode(&rest))))
         };
         let asked: Vec<_> = image.local_shards().filter(|(id, _)| is_log(id)).map(describe).collect();
         join_all(asked).await.into_iter().flatten().collect()
@@ -35,13 +39,17 @@ impl Page {
     /// Returns all services, with the replicas of the one called `name`.
     pub async fn services(&self, name: String) -> String {
         let image = self.local.image();
-        let answers = self.ask_all(&image, Query::Services).await;
+        let (answers, details) =
+            join(self.ask_all(&image, Query::Services), self.ask_all(&image, Query::ServiceDetails)).await;
         off_core(move || {
-            let (nodes, missing) = answers.decode::<std::collections::BTreeMap<PartitionId, Status>>();
+            let (nodes, missing) = answers.decode::<BTreeMap<PartitionId, Status>>();
+            let (details, _) = details.decode::<BTreeMap<PartitionId, ServiceDetails>>();
             let summary = |topic: &Topic| {
                 let heard = (0..).zip(&topic.partitions).map(|(index, state)| {
                     let id = topic.partition_id(PartitionIndex(index));
-                    let status = |node| nodes.get(node).and_then(|all| all.get(&id)).cloned();
+                    let details = |node| details.get(node)?.get(&id).cloned();
+                    let status =
+                        |node| Some((nodes.get(node)?.get(&id)?.clone(), details(node).unwrap_or_default()));
                     (state.leader, state.replicas.iter().map(|node| (*node, status(node))).collect())
                 });
                 let mut service = Service::new(&topic.name, heard.collect(), clock::wall_ms());

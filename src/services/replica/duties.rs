@@ -6,13 +6,18 @@
 
 use std::time::Duration;
 
+use highwater_metadata::slots::is_internal;
+use highwater_metadata::topic_name;
 use highwater_shards::ids::{NodeId, Offset};
 use highwater_shards::mail::{Answer, Op, PartitionError};
 use highwater_shards::time::Instant;
 
-use super::{Busy, Context, Duty, OPERATION_MAX, Output, Phase, Place, Replica, Task, append, offset_of};
+use super::peers::status_in;
+use super::{
+    Busy, Context, Duty, OPERATION_MAX, Output, Phase, Place, PushLevel, Replica, Task, append, offset_of,
+};
 use crate::outbox::Outbox;
-use crate::wire::{Entry, ITEMS_MAX, Request, Response, Target};
+use crate::wire::{EmitRefusal, Entry, ITEMS_MAX, RefusedShipment, Request, Response, Target};
 
 /// An attempt without an answer is repeated after this long, because its target may have a new leader.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
@@ -20,6 +25,8 @@ const RETRY: Duration = Duration::from_millis(10);
 const RETRY_SLOWLY: Duration = Duration::from_millis(500);
 /// The longest sleep before a timer, so that a step of the node's clock is noticed.
 const SLEEP_MS_MAX: u64 = 1000;
+/// A record whose step is further ahead of the node's clock gets the clock's time.
+const AHEAD_MS_MAX: i64 = 60_000;
 
 impl<C> Replica<C> {
     pub(super) fn do_duties(&mut self, cx: Context<'_>) -> Option<Instant> {
@@ -30,10 +37,58 @@ impl<C> Replica<C> {
             self.begin(cx, Duty::Report, [(Place::Partition(self.turn.index), report)], None);
         }
         let timer = if self.role.leads && self.is_current { self.lead(cx) } else { None };
-        self.duties.values().map(|busy| busy.until).chain(timer).min()
+        let others = [timer, self.serve_polls(cx), self.seek_successor(cx)];
+        self.duties.values().map(|busy| busy.until).chain(others.into_iter().flatten()).min()
     }
 
-    fn is_free(&self, duty: &Duty) -> bool {
+    /// Answers polls, logs what they show, and has the service told of dead addresses.
+    fn serve_polls(&mut self, cx: Context<'_>) -> Option<Instant> {
+        let mut channels = None;
+        if let Phase::Applying(state) = &mut self.phase {
+            let all = &mut state.own.books.extension.as_mut()?.channels;
+            while let Some(id) = all.changed.pop_first() {
+                self.polls.serve(cx.now, id, all);
+            }
+            channels = Some(&*all);
+        }
+        if !self.role.leads || !self.is_current {
+            return None;
+        }
+        let is_due = self.polls.due(channels).is_some_and(|due| due <= cx.now);
+        let swept = is_due.then(|| self.polls.sweep(cx.now, self.program.address_timeout, channels));
+        let due = self.polls.due(channels);
+        if let Some(channels) =
+            channels.filter(|of| !of.dead.is_empty() && !self.duties.contains_key(&Duty::Closed))
+        {
+            let dead = Vec::from_iter(channels.dead.iter().take(ITEMS_MAX).map(|address| address.to_bytes()));
+            self.end_with_values(cx, Duty::Closed, Entry::Closed, &dead);
+        }
+        if let Some(entry) = swept.flatten().filter(|_| self.is_free(&Duty::Channels)) {
+            self.end_with(cx, Duty::Channels, entry);
+        }
+        while let Some((caller, response)) = self.polls.responses.pop() {
+            self.respond(caller, &response);
+        }
+        due
+    }
+
+    /// Fails until the newer kinds of entries may be logged, and asks the cluster for that if it can.
+    pub(super) fn need_level(&mut self, cx: Context<'_>) -> Result<(), &'static str> {
+        match self.role.level {
+            PushLevel::Reached => Ok(()),
+            PushLevel::Unsupported => Err("this needs feature level 12; upgrade all nodes"),
+            PushLevel::Supported => {
+                if self.is_free(&Duty::RaiseLevel) {
+                    let ticket = self.new_ticket();
+                    self.outputs.push_back(Output::RaiseLevel(ticket));
+                    self.duties.insert(Duty::RaiseLevel, Busy::new(cx.now + ATTEMPT_MAX, Vec::new()));
+                }
+                Err("the cluster is raising its feature level")
+            }
+        }
+    }
+
+    pub(super) fn is_free(&self, duty: &Duty) -> bool {
         !self.duties.contains_key(duty)
     }
 
@@ -47,7 +102,7 @@ impl<C> Replica<C> {
             own.books.topics.iter().filter(|of| has_output(of.1)).map(|of| Target::Topic(of.0.clone()));
         let targets: Vec<_> = partitions.chain(topics).collect();
         let threshold = self.program.snapshot_bytes.max(own.reported.map_or(0, |saved| saved.bytes));
-        let (wants_mark, version) = (own.bytes_since_mark >= threshold, own.books.version);
+        let wants_mark = own.bytes_since_mark >= threshold;
         let untrimmed = own.snapshot.filter(|snapshot| snapshot.mark > self.trimmed_below);
 
         targets.into_iter().for_each(|to| self.ship(cx, to));
@@ -61,28 +116,20 @@ impl<C> Replica<C> {
             // The log goes first. Once its start is on disk, no crash can leave it too short for the snapshot.
             self.begin(cx, Duty::Trim, [(Place::Own, trim(cx, snapshot.mark))], Some(Entry::Saved(snapshot)));
         }
-        if (1..self.program.version).contains(&version) && self.is_free(&Duty::Upgrade) {
-            let ask = |node: &NodeId| (Place::Node(*node), Op::Call(Request::Describe.encode(&[])));
-            let steps: Vec<_> = self.role.others.iter().map(ask).collect();
-            self.begin(cx, Duty::Upgrade, steps, Some(Entry::Version(self.program.version)));
-        }
+        self.choose_version(cx);
         self.fire_timers(cx)
     }
 
     fn fire_timers(&mut self, cx: Context<'_>) -> Option<Instant> {
         let books = &self.state().filter(|_| self.is_free(&Duty::Timers))?.own.books;
-        let time_ms = cx.wall_ms.max(books.time_ms);
+        let time_ms = self.clock.time_ms(cx);
         let (first_ms, _) = books.timers.iter().next()?;
         if first_ms > time_ms {
             return Some(cx.now + Duration::from_millis(first_ms.abs_diff(time_ms).min(SLEEP_MS_MAX)));
         }
         let due = books.timers.iter().take_while(|(at_ms, _)| *at_ms <= time_ms).take(ITEMS_MAX);
         let ids: Vec<_> = due.map(|(_, id)| id.to_le_bytes()).collect();
-        let batch =
-            self.head(Entry::Timers).encode(time_ms, 12 * ids.len(), ids.iter().map(|id| Some(&id[..])));
-        let ticket = self.run(Place::Own, append(cx, batch), Task::Logged(Duty::Timers));
-        self.duties
-            .insert(Duty::Timers, Busy { until: cx.now + OPERATION_MAX, past: None, waiting: vec![ticket] });
+        self.end_with_values(cx, Duty::Timers, Entry::Timers, &ids);
         None
     }
 
@@ -96,49 +143,80 @@ impl<C> Replica<C> {
 
     fn ship(&mut self, cx: Context<'_>, to: Target) {
         let (duty, source) = (Duty::Ship(to.clone()), self.turn.index);
-        let (true, Phase::Applying(state)) = (self.is_free(&duty), &mut self.phase) else { return };
-        let Some(outbox) = state.own.books.outbox(&to) else { return };
-        let number = outbox.number;
-        let (steps, partitions) = match &to {
+        let Some(state) = self.state().filter(|_| self.is_free(&duty)) else { return };
+        let books = &state.own.books;
+        let name = match &to {
+            Target::Topic(name) => name,
             Target::Partition(index) => {
-                let request = Request::Messages(source, number).encode(outbox.first().unwrap_or_default());
-                (vec![(Place::Partition(*index), Op::Call(request))], 0)
-            }
-            Target::Topic(name) => {
-                let Some(partitions) = (cx.partitions_of)(name) else {
-                    return self.put_off(
-                        cx,
-                        duty,
-                        RETRY_SLOWLY,
-                        "there is no ordinary topic of this name; create it",
-                    );
-                };
-                if outbox.route.as_ref().is_none_or(|route| route.sequences.len() > partitions as usize) {
-                    return self.reroute(cx, to, number);
-                }
-                let step = |(index, batch)| (Place::Topic(name.clone(), index), append(cx, batch));
-                (outbox.batches(source).into_iter().map(step).collect(), partitions)
+                let outbox = &books.partitions[index];
+                let sizes = (self.role.level == PushLevel::Reached).then_some(self.program.sizes);
+                let request = Request::Messages(source, outbox.number);
+                let step = (
+                    Place::Partition(*index),
+                    Op::Call(request.encode_typed(sizes, outbox.first().unwrap_or_default())),
+                );
+                return self.begin(
+                    cx,
+                    duty,
+                    [step],
+                    Some(Entry::Shipped { to, number: outbox.number, partitions: 0 }),
+                );
             }
         };
-        self.begin(cx, duty, steps, Some(Entry::Shipped { to, number, partitions }));
+        let outbox = &books.topics[name];
+        let (number, producer) = (outbox.number, outbox.producer());
+        let mut refused =
+            Box::new(RefusedShipment { topic: name.clone(), number, producer, batches: [].into() });
+        let Some(partitions) = (cx.partitions_of)(name) else {
+            if topic_name::check(name).is_err() || is_internal(name) {
+                refused.batches.insert(0, EmitRefusal::BadName);
+                return self.end_refused(cx, duty, refused);
+            }
+            return self.put_off(
+                cx,
+                duty,
+                RETRY_SLOWLY,
+                "there is no ordinary topic of this name; create it",
+            );
+        };
+        if outbox.route.as_ref().is_none_or(|route| route.sequences.len() > partitions as usize) {
+            return self.reroute(cx, to, number);
+        }
+        // The topic recognises a repetition by its sequence numbers alone.
+        let is_restamped = self.restamped.contains(name);
+        let timestamp =
+            |time_ms| if is_restamped || time_ms > cx.wall_ms + AHEAD_MS_MAX { cx.wall_ms } else { time_ms };
+        let step = |(index, batch)| (Place::Topic(name.clone(), index), append(cx, batch));
+        let steps =
+            Vec::from_iter(outbox.batches(source, books.epoch(name), timestamp).into_iter().map(step));
+        self.begin(cx, duty.clone(), steps, Some(Entry::Shipped { to, number, partitions }));
+        self.duties.entry(duty).and_modify(|busy| busy.refused = Some(refused));
+    }
+
+    fn end_refused(&mut self, cx: Context<'_>, duty: Duty, shipment: Box<RefusedShipment>) {
+        match self.need_level(cx) {
+            Ok(()) => self.end_with(cx, duty, Entry::Refused(shipment)),
+            Err(why) => {
+                self.put_off(cx, duty, RETRY_SLOWLY, &format!("it has to split a refused batch, and {why}"))
+            }
+        }
     }
 
     /// Asks for a producer id: the first for a topic, or another because the topic has lost records or was made anew.
     fn reroute(&mut self, cx: Context<'_>, to: Target, number: u64) {
         let (Target::Topic(name), Phase::Applying(state)) = (&to, &mut self.phase) else { return };
-        let old =
-            state.own.books.outbox(&to).and_then(|outbox| outbox.route.as_ref()).map(|route| route.producer);
+        let old = state.own.books.outbox(&to).and_then(|outbox| outbox.producer());
         let Some(partitions) = (cx.partitions_of)(name) else { return };
         let (ticket, duty) = (self.new_ticket(), Duty::Ship(to.clone()));
         let route = Entry::Route { to, number, old, producer: 0, partitions };
-        self.tasks.insert(ticket, Task::Step(duty.clone(), Some(route)));
-        self.duties.insert(duty, Busy { until: cx.now + ATTEMPT_MAX, past: None, waiting: vec![ticket] });
+        self.tasks.insert(ticket, Task::Step(duty.clone(), Place::Own, Some(route)));
+        self.duties.insert(duty, Busy::new(cx.now + ATTEMPT_MAX, vec![ticket]));
         self.outputs.push_back(Output::NewProducer(ticket));
     }
 
     /// Handles the outcome of an [`Output::NewProducer`].
     pub fn on_producer(&mut self, cx: Context<'_>, ticket: u32, id: Result<u64, String>) {
-        let Some(Task::Step(duty, Some(mut entry))) = self.tasks.remove(&ticket) else { return };
+        let Some(Task::Step(duty, _, Some(mut entry))) = self.tasks.remove(&ticket) else { return };
         match (id, &mut entry) {
             (Ok(id), Entry::Route { producer, .. }) => {
                 *producer = id;
@@ -148,24 +226,38 @@ impl<C> Replica<C> {
         }
     }
 
-    fn begin(
+    pub(super) fn begin(
         &mut self,
         cx: Context<'_>,
         duty: Duty,
         steps: impl IntoIterator<Item = (Place, Op)>,
         then: Option<Entry>,
     ) {
-        let run = |(place, op)| self.run(place, op, Task::Step(duty.clone(), then.clone()));
+        let run = |(place, op): (Place, Op)| {
+            self.run(place.clone(), op, Task::Step(duty.clone(), place, then.clone()))
+        };
         let waiting: Vec<u32> = steps.into_iter().map(run).collect();
         match then {
             Some(entry) if waiting.is_empty() => self.end_with(cx, duty, entry),
-            _ => _ = self.duties.insert(duty, Busy { until: cx.now + ATTEMPT_MAX, past: None, waiting }),
+            _ => _ = self.duties.insert(duty, Busy::new(cx.now + ATTEMPT_MAX, waiting)),
         }
     }
 
-    fn end_with(&mut self, cx: Context<'_>, duty: Duty, entry: Entry) {
-        let waiting = vec![self.log(cx, entry, Task::Logged(duty.clone()))];
-        self.duties.insert(duty, Busy { until: cx.now + OPERATION_MAX, past: None, waiting });
+    pub(super) fn end_with(&mut self, cx: Context<'_>, duty: Duty, entry: Entry) {
+        self.end_with_values::<0>(cx, duty, entry, &[]);
+    }
+
+    fn end_with_values<const N: usize>(
+        &mut self,
+        cx: Context<'_>,
+        duty: Duty,
+        entry: Entry,
+        values: &[[u8; N]],
+    ) {
+        let records = values.iter().map(|value| (Some(&value[..]), false));
+        let batch = self.head(entry).encode(self.clock.time_ms(cx), (N + 4) * values.len(), records);
+        let waiting = vec![self.run(Place::Own, append(cx, batch), Task::Logged(duty.clone()))];
+        self.duties.insert(duty, Busy::new(cx.now + OPERATION_MAX, waiting));
     }
 
     fn put_off(&mut self, cx: Context<'_>, duty: Duty, time: Duration, why: &str) {
@@ -174,12 +266,13 @@ impl<C> Replica<C> {
             Duty::Ship(Target::Partition(index)) => format!("send to its partition {index}"),
             Duty::Trim => "trim its logs".into(),
             Duty::Upgrade => format!("go on to version {}", self.program.version),
-            Duty::Timers | Duty::Mark | Duty::Report => "append to its log".into(),
+            _ => "append to its log".into(),
         };
-        if duty != Duty::Report {
+        // Confirmations and a first entry may become needless, which would leave their obstacle standing.
+        if !matches!(duty, Duty::Report | Duty::Channels) && self.status.version > 0 {
             self.obstacles.insert(Some(duty.clone()), format!("{self} cannot {what} yet: {why}"));
         }
-        self.duties.insert(duty, Busy { until: cx.now + time, past: None, waiting: Vec::new() });
+        self.duties.insert(duty, Busy::new(cx.now + time, Vec::new()));
     }
 
     pub(super) fn on_logged(&mut self, cx: Context<'_>, ticket: u32, duty: Duty, answer: &Answer) {
@@ -198,6 +291,7 @@ impl<C> Replica<C> {
         cx: Context<'_>,
         ticket: u32,
         duty: Duty,
+        place: Place,
         then: Option<Entry>,
         answer: Answer,
     ) {
@@ -206,14 +300,40 @@ impl<C> Replica<C> {
         };
         busy.waiting.retain(|other| *other != ticket);
         let is_last = busy.waiting.is_empty();
-        if let (
-            Answer::Appended(Err(PartitionError::OutOfOrderSequence)),
-            Some(Entry::Shipped { to, number, .. }),
-        ) = (&answer, &then)
-        {
-            return self.reroute(cx, to.clone(), *number);
+        let mut outcome = check(&answer);
+        match (place, &answer) {
+            (Place::Node(node, _), _) if duty == Duty::HandOver => {
+                return self.on_standby(cx, node, status_in(&answer).as_deref(), is_last);
+            }
+            (Place::Node(node, _), _) => {
+                let pause = if self.status.version == 0 { 5 * RETRY } else { RETRY_SLOWLY };
+                outcome = self.check_version(node, status_in(&answer).as_deref()).map_err(|why| (why, pause));
+            }
+            (Place::Topic(name, index), Answer::Appended(appended)) => {
+                let shipment = busy.refused.as_mut().expect("a shipment to a topic has this");
+                match appended {
+                    Err(PartitionError::OutOfOrderSequence) => {
+                        let number = shipment.number;
+                        return self.reroute(cx, Target::Topic(name), number);
+                    }
+                    Err(PartitionError::InvalidTimestamp | PartitionError::TimestampTooOld) => {
+                        self.restamped.insert(name);
+                    }
+                    Ok(_) if is_last => _ = self.restamped.remove(&name),
+                    _ => {}
+                }
+                if let Some(why) = appended.err().and_then(lasting) {
+                    shipment.batches.insert(index, why);
+                    outcome = Ok(());
+                }
+                let is_over = is_last && outcome.is_ok();
+                if let Some(shipment) = busy.refused.take_if(|of| is_over && !of.batches.is_empty()) {
+                    return self.end_refused(cx, duty, shipment);
+                }
+            }
+            _ => {}
         }
-        if let Some((why, time)) = failure(answer, self.program.version) {
+        if let Err((why, time)) = outcome {
             return self.put_off(cx, duty, time, &why);
         }
         match (&duty, then) {
@@ -240,20 +360,27 @@ fn trim(cx: Context<'_>, before: u64) -> Op {
     Op::DeleteRecords { before: Some(Offset(before)), deadline: cx.now + OPERATION_MAX }
 }
 
-/// Returns why a step has failed, and when to try again. `version` is what another replica's program must have.
-fn failure(answer: Answer, version: u32) -> Option<(String, Duration)> {
+/// Returns the refusal, if the same batch would always get it.
+fn lasting(error: PartitionError) -> Option<EmitRefusal> {
+    match error {
+        PartitionError::BatchTooLarge => Some(EmitRefusal::TooLarge),
+        // Between nodes, both have one code.
+        PartitionError::KeyMissing | PartitionError::InvalidBatch => Some(EmitRefusal::Invalid),
+        _ => None,
+    }
+}
+
+/// Fails with why a step has failed, and when to try again.
+fn check(answer: &Answer) -> Result<(), (String, Duration)> {
     match answer {
-        Answer::Called(Ok(response)) => match Response::decode(&response).0 {
-            Response::Status(status) if status.program_version < version => {
-                Some(("a replica still has an older program".into(), RETRY_SLOWLY))
-            }
-            Response::Again(why) => Some((why, RETRY)),
-            Response::Refused(why) | Response::Stopped(why) => Some((why, RETRY_SLOWLY)),
-            _ => None,
+        Answer::Called(Ok(response)) => match Response::decode(response).0 {
+            Response::Again(why) => Err((why, RETRY)),
+            Response::Refused(why) | Response::Stopped(why) => Err((why, RETRY_SLOWLY)),
+            _ => Ok(()),
         },
         Answer::Called(Err(error)) | Answer::Appended(Err(error)) | Answer::Deleted(Err(error)) => {
-            Some((error.to_string(), if error == PartitionError::NotLeader { RETRY } else { 5 * RETRY }))
+            Err((error.to_string(), if *error == PartitionError::NotLeader { RETRY } else { 5 * RETRY }))
         }
-        _ => None,
+        _ => Ok(()),
     }
 }

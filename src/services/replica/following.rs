@@ -103,12 +103,15 @@ impl<C> Replica<C> {
         let Phase::Applying(state) = &mut self.phase else { return Ok(()) };
         let header = parse_header(batch).expect("the log has checked it");
         let base = header.base().unwrap_or_default().0;
-        let unreadable = |why| Halt { poison: None, why: format!("offset {base} cannot be read: {why}") };
         if base < state.own.next && header.records > 0 {
             self.on_log_lost(cx);
             return Ok(());
         }
-        let Some(head) = Head::decode(&header, batch).map_err(unreadable)? else {
+        let head = match Head::decode(&header, batch) {
+            Err(_) if self.role.skipped.contains(&base) => None,
+            head => head.map_err(|why| Halt { poison: Some(base), why })?,
+        };
+        let Some(head) = head else {
             state.own.next = base + header.offsets();
             self.note_progress();
             return Ok(());

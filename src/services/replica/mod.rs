@@ -3,11 +3,14 @@
 //! Every replica applies what is committed (`following`). The leader also turns requests into entries (`requests`), and
 //! logs what time and other logs bring about (`duties`). After any input, call [`Replica::drive`] and take the outputs.
 
+mod clock;
 mod duties;
 mod following;
+mod peers;
+mod polls;
 mod requests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,10 +21,12 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::mail::{Acks, Answer, Op};
 use highwater_shards::time::Instant;
 
+use self::clock::LogClock;
+use self::polls::PushPolls;
 use crate::service::{Program, Turn};
 use crate::snapshot::{Load, Save};
 use crate::state::{Halt, State};
-use crate::wire::{Entry, Head, Response, Saved, Stage, Status, Target};
+use crate::wire::{Entry, Head, RefusedShipment, Response, Saved, Stage, Status, Target};
 
 /// How long an operation on a log may wait for its replicas.
 const OPERATION_MAX: Duration = Duration::from_secs(10);
@@ -48,6 +53,24 @@ pub struct Role {
     pub in_sync: Vec<NodeId>,
     /// The offsets that an operator has told all replicas to skip.
     pub skipped: Vec<u64>,
+    /// The replicas to which this one could pass the lead.
+    pub successors: Vec<NodeId>,
+    /// Each other node that has a replica of the service, with the index of one.
+    pub hosts: BTreeMap<NodeId, u32>,
+    /// Whether the newer kinds of entries may be logged.
+    pub level: PushLevel,
+}
+
+/// How far the cluster is from `FeatureLevel::PUSHES`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum PushLevel {
+    /// A node has an older release.
+    Unsupported,
+    /// The first use raises the level.
+    Supported,
+    /// The cluster has the level.
+    #[default]
+    Reached,
 }
 
 /// Where an operation runs.
@@ -55,8 +78,8 @@ pub struct Role {
 pub enum Place {
     /// This replica's log.
     Own,
-    /// Another node's replica of this partition.
-    Node(NodeId),
+    /// Another node's replica of a partition of this service.
+    Node(NodeId, u32),
     /// The leader of a partition of this service.
     Partition(u32),
     /// The leader of the partition that holds this one's snapshots.
@@ -73,6 +96,10 @@ pub enum Output<C> {
     Run(u32, Place, Op),
     /// Gets a new producer id for [`Replica::on_producer`].
     NewProducer(u32),
+    /// Asks the cluster for `FeatureLevel::PUSHES`. The outcome shows in the next [`Role`].
+    RaiseLevel(u32),
+    /// Asks the cluster to let this node lead. The outcome shows in the next [`Role`].
+    HandOver(u32, NodeId),
     /// Saves the state on another thread, for [`Replica::on_done`].
     Save(Save),
     /// Loads a state on another thread, for [`Replica::on_done`].
@@ -115,7 +142,7 @@ impl Awaited {
     fn of(entry: &Entry) -> Option<Self> {
         match *entry {
             Entry::Open(nonce) => Some(Self::Open(nonce)),
-            Entry::Calls(calls) => {
+            Entry::Calls(calls) | Entry::TypedCalls(calls) => {
                 Some(Self::Calls(calls.session.offset ^ calls.session.nonce, calls.number))
             }
             Entry::Messages(source, number) => Some(Self::Messages(source, number)),
@@ -133,6 +160,10 @@ enum Duty {
     Trim,
     Upgrade,
     Report,
+    Channels,
+    Closed,
+    RaiseLevel,
+    HandOver,
 }
 
 /// A duty is not begun again before `until`, unless the log is applied beyond `past`.
@@ -142,18 +173,32 @@ struct Busy {
     past: Option<u64>,
     /// The operations of this attempt that have not succeeded yet.
     waiting: Vec<u32>,
+    /// For a shipment to a topic, what has been refused so far.
+    refused: Option<Box<RefusedShipment>>,
+}
+
+impl Busy {
+    fn new(until: Instant, waiting: Vec<u32>) -> Self {
+        Self { until, past: None, waiting, refused: None }
+    }
+}
+
+/// The items of a request with queries.
+struct QueryGroup {
+    items: Bytes,
+    is_typed: bool,
 }
 
 /// What is to happen with the answer to an operation.
 enum Task<C> {
     Request(Awaited),
-    Barrier(Vec<(C, Bytes)>),
+    Barrier(Vec<(C, QueryGroup)>),
     /// The caller only waits for the commit.
     Commit(C),
     /// The entry that ends a duty is being appended.
     Logged(Duty),
     /// A step of a duty. The entry is appended once all steps of the attempt have succeeded.
-    Step(Duty, Option<Entry>),
+    Step(Duty, Place, Option<Entry>),
 }
 
 /// See the module.
@@ -184,9 +229,18 @@ pub struct Replica<C> {
     /// Each caller with the ticket of its append.
     waiters: BTreeMap<Awaited, (C, u32)>,
     /// Queries that wait for the next barrier, and those that wait for theirs to be applied.
-    queries: Vec<(C, Bytes)>,
-    barriers: VecDeque<(u64, Vec<(C, Bytes)>)>,
+    queries: Vec<(C, QueryGroup)>,
+    barriers: VecDeque<(u64, Vec<(C, QueryGroup)>)>,
     has_barrier: bool,
+    polls: PushPolls<C>,
+    clock: LogClock,
+    /// The topics that have refused the timestamps of their current shipment.
+    restamped: BTreeSet<String>,
+    /// The version with which an empty log begins, and since when this leader has asked other nodes about it.
+    first_version: u32,
+    empty_since: Option<Instant>,
+    /// Since when this replica leads without a state to answer from.
+    unready_since: Option<Instant>,
     duties: BTreeMap<Duty, Busy>,
     tasks: BTreeMap<u32, Task<C>>,
     last_ticket: u32,
@@ -223,6 +277,12 @@ impl<C> Replica<C> {
             queries: Vec::new(),
             barriers: VecDeque::new(),
             has_barrier: false,
+            polls: PushPolls::new(),
+            clock: LogClock::default(),
+            restamped: BTreeSet::new(),
+            first_version: program.version,
+            empty_since: None,
+            unready_since: None,
             duties: BTreeMap::new(),
             tasks: BTreeMap::new(),
             last_ticket: 0,
@@ -265,6 +325,8 @@ impl<C> Replica<C> {
                 _ => {}
             }
         }
+        callers.extend(self.polls.take_callers());
+        self.empty_since = None;
         let response = response.encode();
         let callers = callers.into_iter().chain(queries.into_iter().map(|(caller, _)| caller));
         self.outputs.extend(callers.map(|caller| Output::Respond(caller, response.clone())));
@@ -311,7 +373,7 @@ impl<C> Replica<C> {
         }
         match self.tasks.remove(&ticket) {
             Some(Task::Logged(duty)) => self.on_logged(cx, ticket, duty, &answer),
-            Some(Task::Step(duty, then)) => self.on_step(cx, ticket, duty, then, answer),
+            Some(Task::Step(duty, place, then)) => self.on_step(cx, ticket, duty, place, then, answer),
             Some(task) => self.on_appended(ticket, task, &answer),
             None => {}
         }
@@ -321,6 +383,9 @@ impl<C> Replica<C> {
     pub fn drive(&mut self, cx: Context<'_>) -> Option<Instant> {
         let read_at = self.read_on(cx);
         self.serve_queries(cx);
+        if let Phase::Applying(state) = &self.phase {
+            self.clock.observe(cx, state.own.books.time_ms);
+        }
         read_at.into_iter().chain(self.do_duties(cx)).min()
     }
 
@@ -337,7 +402,7 @@ impl<C> Replica<C> {
     /// Returns the figures for operators.
     pub fn status(&self) -> Status {
         let problem = self.difference.as_ref().or(self.obstacles.values().next()).cloned();
-        let mut status = Status { problem, ..self.status.clone() };
+        let mut status = Status { problem: problem.or_else(|| self.name_refused()), ..self.status.clone() };
         status.stage = match &self.phase {
             Phase::Applying(state) => {
                 let (books, (to_partitions, to_topics)) =
@@ -356,6 +421,17 @@ impl<C> Replica<C> {
             }
         };
         status
+    }
+
+    fn name_refused(&self) -> Option<String> {
+        let refused = &self.state()?.own.books.extension.as_ref()?.refused;
+        Some(format!(
+            "{self} has set refused records aside: {}, of which it keeps {}. The last is {}. Use `highwater service retry` \
+             or `discard`",
+            refused.count,
+            refused.kept.len(),
+            refused.kept.back()?
+        ))
     }
 
     fn explain(&self, Halt { poison, why }: &Halt) -> String {
@@ -384,12 +460,14 @@ impl<C> Replica<C> {
     }
 
     fn head(&self, entry: Entry) -> Head {
-        Head { version: self.program.version, check: (self.status.applied, self.digest), entry }
+        let version = if self.status.version == 0 { self.first_version } else { self.program.version };
+        let command_size = Some(self.program.sizes.command);
+        Head { version, check: (self.status.applied, self.digest), entry, command_size }
     }
 
     /// Appends an entry that has no values.
     fn log(&mut self, cx: Context<'_>, entry: Entry, task: Task<C>) -> u32 {
-        let batch = self.head(entry).encode(cx.wall_ms, 0, std::iter::empty());
+        let batch = self.head(entry).encode(self.clock.time_ms(cx), 0, std::iter::empty());
         self.run(Place::Own, append(cx, batch), task)
     }
 

@@ -1,6 +1,7 @@
 //! Runs a service on three nodes in one thread, in virtual time, under faults that follow from a seed.
 
 mod log;
+mod receivers;
 #[cfg(test)]
 mod tests;
 mod world;
@@ -15,12 +16,13 @@ use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
 
 use self::log::Log;
+use self::receivers::{POLLS, SimulatedReceiver};
 use self::world::{NODES, Return, World};
 use crate::caller::{Caller, Failed, Mode};
 use crate::keys::Key;
-use crate::message::{Message, Reply as _};
-use crate::service::{Program, Service, Turn};
-use crate::wire::{Items, Request, Response, Stage, put_item, records};
+use crate::message::{Message, Reply};
+use crate::service::{Lookup, Program, Service, Turn};
+use crate::wire::{Items, Request, RequestItems, Response, Stage, TypeSizes, records};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// How often the client looks at its timers and at who leads.
@@ -54,6 +56,7 @@ pub struct Simulation<S> {
     groups: Vec<Option<Result<Bytes, Failed>>>,
     /// All queries of each partition, as items. Their answers show state that `save` leaves out.
     queries: Vec<Vec<u8>>,
+    receivers: Vec<SimulatedReceiver>,
     next_tick: Instant,
     service: PhantomData<S>,
 }
@@ -65,13 +68,15 @@ impl<S: Service> Simulation<S> {
     /// If `partitions` is 0.
     pub fn new(seed: u64, partitions: u32, make: impl Fn() -> S + Send + Sync + 'static) -> Self {
         assert!(partitions > 0, "a service needs a partition");
-        let lane = |mode| Lane { caller: Caller::new(mode, seed, TIMEOUT), node: 0 };
+        let lane =
+            |mode| Lane { caller: Caller::new(mode, seed, TIMEOUT).typed(TypeSizes::of::<S>()), node: 0 };
         Self {
             world: World::new(Program::new("simulated", make), partitions as usize, seed),
             lanes: (0..partitions).flat_map(|_| [Mode::Calls, Mode::Queries].map(lane)).collect(),
             calls: Vec::new(),
             groups: Vec::new(),
             queries: vec![Vec::new(); partitions as usize],
+            receivers: Vec::new(),
             next_tick: Instant::ZERO,
             service: PhantomData,
         }
@@ -90,25 +95,42 @@ impl<S: Service> Simulation<S> {
 
     /// Begins a call. Calls to one partition are applied in their order.
     pub fn call(&mut self, key: impl Key, command: &S::Command) -> CallId {
-        self.push(&key, 0, command)
+        self.push(&key, 0, command, false)
     }
 
     /// Begins a linearizable query.
     pub fn query(&mut self, key: impl Key, query: &S::Query) -> CallId {
-        self.push(&key, 1, query)
+        self.push(&key, 1, query, false)
     }
 
-    fn push(&mut self, key: &dyn Key, mode: usize, message: &impl Message) -> CallId {
+    /// Begins a linearizable lookup, whose answer [`Self::response`] returns.
+    pub fn look_up(&mut self, key: impl Key, request: &S::Request) -> CallId
+    where
+        S: Lookup,
+    {
+        const { assert!(S::LOOKUP.is_some(), "set `Service::LOOKUP` to `Some(LookupFn::new())`") };
+        self.push(&key, 1, request, true)
+    }
+
+    fn push(&mut self, key: &dyn Key, mode: usize, message: &impl Message, is_marked: bool) -> CallId {
         let lane = 2 * key.partition(self.world.logs.len() as u32) as usize + mode;
         let mut encoded = AlignedVec::new();
         message.encode(&mut encoded);
         if mode == 1 {
-            put_item(&mut self.queries[lane / 2], Ok(&encoded));
+            RequestItems::put(&mut self.queries[lane / 2], &encoded, is_marked);
         }
-        let (group, position) = self.lanes[lane].caller.push(&encoded, || {
-            self.groups.push(None);
-            (self.world.now, self.groups.len() - 1)
-        });
+        self.push_item(lane, (&encoded, is_marked))
+    }
+
+    fn push_item(&mut self, lane: usize, item: (&[u8], bool)) -> CallId {
+        let (group, position) = self.lanes[lane].caller.push_with(
+            item,
+            |_| true,
+            || {
+                self.groups.push(None);
+                (self.world.now, self.groups.len() - 1)
+            },
+        );
         self.calls.push((*group, position));
         self.serve(lane);
         CallId(self.calls.len() - 1)
@@ -116,15 +138,28 @@ impl<S: Service> Simulation<S> {
 
     /// Returns the answer, or why there will be none. Returns `None` while the call is under way.
     pub fn answer(&self, call: CallId) -> Option<Result<S::Answer, String>> {
+        self.decode(call)
+    }
+
+    /// Like [`Self::answer`], for a lookup.
+    pub fn response(&self, call: CallId) -> Option<Result<S::Response, String>>
+    where
+        S: Lookup,
+    {
+        self.decode(call)
+    }
+
+    fn decode<T: Reply>(&self, call: CallId) -> Option<Result<T, String>> {
         let (group, position) = self.calls[call.0];
-        let items = self.groups[group].clone()?.map_err(|failed| failed.words);
-        Some(items.and_then(|items| {
-            let item = Items(&items)
-                .nth(position)
-                .expect("each call has one")
-                .map_err(|void| void.failed().words)?;
-            S::Answer::decode(item, &mut AlignedVec::new()).ok_or_else(|| "the answer cannot be read".into())
-        }))
+        let outcome = self.groups[group].as_ref()?;
+        let items = outcome.as_ref().unwrap_or_else(|failed| &failed.answered);
+        Some(match Items(items).nth(position) {
+            Some(Ok(item)) => {
+                T::decode(item, &mut AlignedVec::new()).ok_or("the answer cannot be read".into())
+            }
+            Some(Err(void)) => Err(void.failed().words),
+            None => Err(outcome.clone().expect_err("each call has an answer").words),
+        })
     }
 
     /// Lets virtual time pass, with faults.
@@ -134,6 +169,10 @@ impl<S: Service> Simulation<S> {
             self.world.run(until.min(self.next_tick));
             for (lane, token, response) in std::mem::take(&mut self.world.responses) {
                 let response = Response::decode(&response);
+                if lane == POLLS {
+                    self.on_polled(token, response.0);
+                    continue;
+                }
                 if matches!(response.0, Response::Again(_)) {
                     self.lanes[lane].node = self.world.leaders[lane / 2];
                 }
@@ -152,6 +191,7 @@ impl<S: Service> Simulation<S> {
         if self.world.is_hostile && self.world.below(TICKS_PER_FAULT) == 0 {
             self.world.disturb();
         }
+        self.poll_receivers();
         for index in 0..self.lanes.len() {
             let (lane, leader) = (&mut self.lanes[index], self.world.leaders[index / 2]);
             if lane.node != leader
@@ -200,7 +240,7 @@ impl<S: Service> Simulation<S> {
                 let saved = self.world.nodes.each_ref().map(|node| {
                     let (state, mut bytes) = (node.seats[partition].replica.state()?, Vec::new());
                     state.save(&mut bytes).ok()?;
-                    Some((bytes, state.query(&mut Turn::default(), &self.queries[partition])))
+                    Some((bytes, state.query(&mut Turn::default(), &self.queries[partition], false)))
                 });
                 if saved.iter().any(|other| other.is_none() || *other != saved[0]) {
                     return Err(format!(

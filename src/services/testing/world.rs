@@ -25,7 +25,7 @@ const EPOCH_MS: i64 = 1_800_000_000_000;
 
 /// One life of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Address {
+pub(super) struct ReplicaLife {
     node: usize,
     life: u64,
     partition: usize,
@@ -36,21 +36,21 @@ pub(super) enum Return {
     Nobody,
     /// The client's lane and token.
     Client(usize, u64),
-    Replica(Address, u32),
+    Replica(ReplicaLife, u32),
 }
 
 enum Event {
     Request(usize, usize, Bytes, Return),
     Response(Return, Bytes),
-    Run(Address, u32, Place, Op),
-    Answer(Address, u32, Answer),
-    Producer(Address, u32),
+    Run(ReplicaLife, u32, Place, Op),
+    Answer(ReplicaLife, u32, Answer),
+    Producer(ReplicaLife, u32),
     /// The node hears of the partition's leader and high watermark.
     Learn(usize, usize),
-    Wake(Address),
-    Save(Address, Save),
-    Store(Address, Saved, Vec<u8>),
-    Load(Address, Load),
+    Wake(ReplicaLife),
+    Save(ReplicaLife, Save),
+    Store(ReplicaLife, Saved, Vec<u8>),
+    Load(ReplicaLife, Load),
     Elect(usize),
     Heal(usize),
 }
@@ -174,7 +174,7 @@ impl World {
             }
             5 => self.nodes[node].skew_ms = self.below(4000) as i64 - 2000,
             6 => {
-                let address = Address { node, life: self.nodes[node].life, partition };
+                let address = ReplicaLife { node, life: self.nodes[node].life, partition };
                 self.with(address, |replica, _| replica.let_go("the partition moves to another core"));
             }
             7 if self.below(4) == 0 => (0..NODES).for_each(|node| self.crash(node)),
@@ -236,7 +236,7 @@ impl World {
                 self.soon(Event::Response(to, Response::Again("the connection broke".into()).encode()));
             }
             Event::Request(node, partition, frame, to) => {
-                let address = Address { node, life: self.nodes[node].life, partition };
+                let address = ReplicaLife { node, life: self.nodes[node].life, partition };
                 self.with(address, |replica, cx| replica.on_request(cx, to, &frame, &[]));
             }
             Event::Response(to, mut response) => {
@@ -299,7 +299,7 @@ impl World {
         }
     }
 
-    fn done(&mut self, to: Address, done: Done) {
+    fn done(&mut self, to: ReplicaLife, done: Done) {
         self.with(to, |replica, cx| replica.on_done(cx.now, done));
     }
 
@@ -322,8 +322,9 @@ impl World {
                 .filter(|(of, _)| *of == partition)
                 .map(|(_, offset)| *offset)
                 .collect(),
+            ..Role::default()
         };
-        let address = Address { node, life: self.nodes[node].life, partition };
+        let address = ReplicaLife { node, life: self.nodes[node].life, partition };
         let (seat, end) = (&mut self.nodes[node].seats[partition], self.logs[partition].end);
         seat.known = end;
         let woken = seat.watch.take_if(|(_, known)| *known < end);
@@ -333,8 +334,8 @@ impl World {
         });
     }
 
-    fn execute(&mut self, from: Address, ticket: u32, place: Place, op: &Op) {
-        let Address { node, partition, .. } = from;
+    fn execute(&mut self, from: ReplicaLife, ticket: u32, place: Place, op: &Op) {
+        let ReplicaLife { node, partition, .. } = from;
         let is_refused = self.is_unlucky(100)
             || (place == Place::Own && (self.leaders[partition] != node || !self.is_reachable(node)));
         let log = match &place {
@@ -359,13 +360,13 @@ impl World {
         }
     }
 
-    fn seat(&mut self, at: Address) -> Option<&mut Seat> {
+    fn seat(&mut self, at: ReplicaLife) -> Option<&mut Seat> {
         let node = &mut self.nodes[at.node];
         node.seats.get_mut(at.partition).filter(|_| node.life == at.life)
     }
 
     /// Gives a replica an input, if it still lives, and carries out what follows.
-    fn with(&mut self, at: Address, input: impl FnOnce(&mut Replica<Return>, Context<'_>)) {
+    fn with(&mut self, at: ReplicaLife, input: impl FnOnce(&mut Replica<Return>, Context<'_>)) {
         let (now, node, topics) = (self.now, &mut self.nodes[at.node], &self.topics);
         let wall_ms = EPOCH_MS + (now.as_nanos() / 1_000_000) as i64 + node.skew_ms;
         let Some(seat) = node.seats.get_mut(at.partition).filter(|_| node.life == at.life) else { return };
@@ -381,7 +382,7 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, at: Address, output: Output<Return>) {
+    fn carry_out(&mut self, at: ReplicaLife, output: Output<Return>) {
         match output {
             Output::Respond(to, response) => self.soon(Event::Response(to, response)),
             Output::Run(ticket, _, Op::Read { offset, .. }) => {
@@ -393,7 +394,7 @@ impl World {
             }
             Output::Run(ticket, place, Op::Call(frame)) => {
                 let (node, partition) = match place {
-                    Place::Node(node) => (node.0 as usize, at.partition),
+                    Place::Node(node, index) => (node.0 as usize, index as usize),
                     Place::Partition(index) => (self.leaders[index as usize], index as usize),
                     _ => unreachable!("only services take calls"),
                 };
@@ -411,6 +412,7 @@ impl World {
             Output::Save(save) => self.within(100, Event::Save(at, save)),
             Output::Load(load) => self.within(100, Event::Load(at, load)),
             Output::Free(_) => {}
+            Output::RaiseLevel(_) | Output::HandOver(..) => unreachable!("the role gives no cause for it"),
         }
     }
 }

@@ -520,6 +520,8 @@ function services(data) {
 function service(data) {
   const found = data.services.find(({ name }) => name === route.name);
   if (!found) return empty('There is no such service.');
+  const gauges = row => Object.keys(row.details.gauges);
+  const own = found.replicas.filter(row => row.leads && row.details && (row.details.status_line || row.details.addresses || gauges(row).length));
   const stage = ({ status }) => badge({ running: 'good', stopped: 'critical' }[status?.stage] ?? 'idle', status?.stage ?? 'silent');
   return [
     heading(found.name, 'Lag counts records, and Apply is the mean time for one. The outbox holds output that has not arrived yet.'),
@@ -536,6 +538,12 @@ function service(data) {
       minor('Timers', row => row.status?.timers),
       minor('Outbox', row => row.status?.unshipped_bytes, bytes),
     ]),
+    own.length > 0 && [h('h2', 'What the leaders report'), table(own, [
+      column('Partition', row => `${found.name}:${row.partition}`, '.long'),
+      column('Status', row => row.details.status_line, '.prose'),
+      minor('Addresses', row => row.details.addresses),
+      ...[...new Set(own.flatMap(gauges))].map(name => numeric(name, row => row.details.gauges[name], value => value?.toLocaleString('en') ?? '')),
+    ], { isShort: true })],
     commands([byKafka('Take snapshots now', 'service snapshot', found.name)]),
   ];
 }

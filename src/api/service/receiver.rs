@@ -1,0 +1,312 @@
+//! Receives a service's pushes. One task polls for all addresses that a handle has at a partition, and deals them out.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_services::keys::Key;
+use highwater_services::message::Reply;
+use highwater_services::pushes::{Address, AddressChange};
+use highwater_services::service::Pushing;
+use highwater_services::wire::{PushPoll, Request, Response};
+use highwater_shards::ids::PartitionIndex;
+use highwater_shards::mail::{Answer, Op, Token};
+use highwater_shards::reactor::clock;
+use highwater_shards::reactor::outside::Answers;
+use tokio::sync::mpsc;
+
+use super::handle::{Answering, BUFFER, Lanes, ServiceHandle};
+use super::senders::{ChannelSlot, PushSender, ReceiverTable, UnreadPushes};
+use crate::api::roads::Roads;
+use crate::entropy::entropy;
+use crate::handle::{Error, ErrorKind, Result, sleep_on};
+use crate::metadata::image::Image;
+
+const UNREAD_BYTES_MAX: usize = 1 << 20;
+const RETRY: Duration = Duration::from_millis(20);
+/// A leader answers a poll after about a second.
+const POLL_MAX: Duration = Duration::from_secs(2);
+
+/// Gets what a service pushes to one [`Address`]. Dropping it closes the address, behind its handle's earlier calls.
+#[non_exhaustive]
+pub struct PushReceiver<T> {
+    channel: ReceiverChannel,
+    slot: u64,
+    messages: mpsc::UnboundedReceiver<Bytes>,
+    unread: Arc<UnreadPushes>,
+    push: PhantomData<fn() -> T>,
+}
+
+fn weight(message: &Bytes) -> usize {
+    size_of::<Bytes>() + message.len()
+}
+
+impl<S: Pushing> ServiceHandle<S> {
+    /// Opens an address at the partition of `key`, ahead of this handle's later calls. This does not wait.
+    ///
+    /// # Errors
+    /// When there is no such partition, the handle is overloaded, or the user may not write the service's topic.
+    pub fn receiver(&self, key: impl Key) -> Result<PushReceiver<S::Push>> {
+        if !self.may_write {
+            return Err(Error::denied(&self.lanes.name));
+        }
+        PushReceiver::open(&self.lanes, key.partition(self.partitions()), S::ADDRESS_TIMEOUT)
+    }
+}
+
+impl<T: Reply> PushReceiver<T> {
+    fn open(lanes: &Arc<Lanes>, partition: u32, timeout: Duration) -> Result<Self> {
+        let unknown = || lanes.error(partition, ErrorKind::Unknown, "there is no such partition");
+        let place = lanes.channels.get(partition as usize).ok_or_else(unknown)?;
+        let (sender, messages) = mpsc::unbounded_channel();
+        let unread = Arc::new(UnreadPushes {
+            bytes: 0.into(),
+            bytes_max: UNREAD_BYTES_MAX.into(),
+            end: OnceLock::new(),
+        });
+
+        let mut table = place.lock();
+        if table.senders.is_empty() {
+            let id = entropy().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
+            (table.channel, table.next_slot) = (u64::from_ne_bytes(id), 0);
+        }
+        let channel = ReceiverChannel { lanes: Arc::clone(lanes), partition, id: table.channel };
+        let (slot, failed_changes) = (table.next_slot, place.failed_changes.load(Ordering::SeqCst));
+        let opening = lanes.change_address(AddressChange::Open(channel.address(slot)))?;
+        table.next_slot += 1;
+        table.senders.insert(slot, PushSender { messages: sender, unread: Arc::clone(&unread) });
+        drop(table);
+
+        if slot == 0 {
+            let poller =
+                ChannelPoller { channel: channel.clone(), failed_changes, timeout, end: Error::stopped() };
+            lanes.site.spawn(poller.run(opening));
+        }
+        Ok(Self { channel, slot, messages, unread, push: PhantomData })
+    }
+
+    /// Returns the address, for a command of the handle that has opened it.
+    pub fn address(&self) -> Address {
+        self.channel.address(self.slot)
+    }
+
+    /// Sets how much may wait unread: 1 MiB by default. A push that finds more than that cuts the receiver off.
+    #[must_use]
+    pub fn bytes_max(self, bytes: usize) -> Self {
+        self.unread.bytes_max.store(bytes, Ordering::Relaxed);
+        self
+    }
+
+    /// Returns the next push, in any runtime. Dropping the future loses nothing.
+    ///
+    /// # Errors
+    /// When the receiver is cut off, and has returned all that came before. The service hears that its address is dead.
+    pub async fn next(&mut self) -> Result<T> {
+        let end = || self.unread.end.get().cloned().unwrap_or_else(Error::stopped);
+        let message = self.messages.recv().await.ok_or_else(end)?;
+        self.unread.bytes.fetch_sub(weight(&message), Ordering::Relaxed);
+        let push = BUFFER.with_borrow_mut(|buffer| T::decode(&message, buffer));
+        push.ok_or_else(|| self.channel.error(ErrorKind::Invalid, "a push is not of this handle's type"))
+    }
+
+    /// Blocks this thread until the next push is there.
+    ///
+    /// # Errors
+    /// As for [`Self::next`].
+    pub fn wait(&mut self) -> Result<T> {
+        sleep_on(pin!(self.next()))
+    }
+}
+
+impl<T> Drop for PushReceiver<T> {
+    fn drop(&mut self) {
+        self.channel.close(self.slot);
+    }
+}
+
+impl<T> fmt::Debug for PushReceiver<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the receiver of {:?}", self.channel.address(self.slot))
+    }
+}
+
+#[derive(Clone)]
+struct ReceiverChannel {
+    lanes: Arc<Lanes>,
+    partition: u32,
+    id: u64,
+}
+
+impl ReceiverChannel {
+    fn address(&self, slot: u64) -> Address {
+        Address::new(self.partition, self.id, slot)
+    }
+
+    fn error(&self, kind: ErrorKind, why: &str) -> Error {
+        self.lanes.error(self.partition, kind, why)
+    }
+
+    fn place(&self) -> &ChannelSlot {
+        &self.lanes.channels[self.partition as usize]
+    }
+
+    /// Returns `None` once another channel has taken this one's place.
+    fn table(&self) -> Option<MutexGuard<'_, ReceiverTable>> {
+        Some(self.place().lock()).filter(|table| table.channel == self.id)
+    }
+
+    fn close(&self, slot: u64) {
+        if let Some(mut table) = self.table()
+            && table.senders.remove(&slot).is_some()
+        {
+            // The poller keeps the lanes alive, and hears of a failure.
+            drop(self.lanes.change_address(AddressChange::Close(self.address(slot))));
+        }
+    }
+
+    fn deliver(&self, slot: u64, message: &Bytes) {
+        let Some(sender) = self.table().and_then(|table| table.senders.get(&slot).cloned()) else { return };
+        let UnreadPushes { bytes, bytes_max, end } = &*sender.unread;
+        if bytes.fetch_add(weight(message), Ordering::Relaxed) > bytes_max.load(Ordering::Relaxed) {
+            let why = "the receiver is cut off with too much unread; read sooner, or raise `bytes_max`";
+            end.get_or_init(|| self.error(ErrorKind::Overloaded, why));
+            return self.close(slot);
+        }
+        // The receiver may just have been dropped.
+        let _ = sender.messages.send(message.clone());
+    }
+}
+
+struct PollAnswers(mpsc::UnboundedSender<(Token, Answer)>);
+
+impl Answers for PollAnswers {
+    fn on_answer(&self, token: Token, answer: Answer) {
+        // The poller may have ended.
+        let _ = self.0.send((token, answer));
+    }
+
+    fn on_end(&self) {}
+}
+
+/// Cuts all of its channel's receivers off when it is dropped.
+struct ChannelPoller {
+    channel: ReceiverChannel,
+    failed_changes: u64,
+    timeout: Duration,
+    end: Error,
+}
+
+impl ChannelPoller {
+    async fn run(mut self, opening: Answering<u64>) {
+        self.end = match opening.await {
+            Ok(opened_at) => self.poll_from(opened_at).await,
+            Err(error) if error.kind() == ErrorKind::Invalid => Error::new(
+                error.kind(),
+                format!("no address is opened, which takes feature level 12: {error}"),
+            ),
+            Err(error) => error,
+        };
+    }
+
+    /// Returns why the channel has ended.
+    async fn poll_from(&self, opened_at: u64) -> Error {
+        let (channel, lanes) = (&self.channel, &self.channel.lanes);
+        let (sender, mut answers) = mpsc::unbounded_channel();
+        // A poll would hold up the calls on their line.
+        let open = |topic: &Arc<_>| Roads::new(topic, &lanes.site, Arc::new(PollAnswers(sender.clone())));
+        let Some(roads) = lanes.site.image().topic(&lanes.name).map(open) else {
+            return super::deleted(&lanes.name);
+        };
+        let (mut poll, mut heard) = (PushPoll { channel: channel.id, opened_at, next: 0 }, clock::now());
+        let mut token = Token(0);
+        loop {
+            token.0 += 1;
+            let response = self.ask(&roads, &mut answers, token, poll).await;
+            if let Err(error) = self.check() {
+                return error;
+            }
+            match response {
+                Some(Response::Pushes(pushes)) => {
+                    // A deposed leader has no pushes either.
+                    if pushes.is_empty() {
+                        lanes.site.doubt_metadata();
+                    }
+                    (poll.next, heard) = (poll.next + pushes.len() as u64, clock::now());
+                    for push in pushes {
+                        push.slots.iter().for_each(|slot| channel.deliver(*slot, &push.message));
+                    }
+                }
+                Some(Response::Evicted) => {
+                    let why = "the receiver is cut off: its process was silent too long, or the partition has too many \
+                               addresses or unconfirmed pushes";
+                    return channel.error(ErrorKind::Evicted, why);
+                }
+                Some(Response::Refused(why)) => return channel.error(ErrorKind::Invalid, &why),
+                Some(Response::Stopped(why)) => return Error::new(ErrorKind::ServiceStopped, why),
+                _ if clock::now().since(heard) / 2 > self.timeout.max(POLL_MAX) => {
+                    return channel
+                        .error(ErrorKind::TimedOut, "the receiver is cut off, because no leader answers");
+                }
+                _ => {
+                    lanes.site.doubt_metadata();
+                    tokio::time::sleep(RETRY).await;
+                }
+            }
+        }
+    }
+
+    fn check(&self) -> Result<()> {
+        let (channel, lanes) = (&self.channel, &self.channel.lanes);
+        if lanes.site.has_stopped() {
+            return Err(Error::stopped());
+        }
+        lanes.roads.check_topic().map_err(|_| super::deleted(&lanes.name))?;
+        if channel.place().failed_changes.load(Ordering::SeqCst) != self.failed_changes {
+            let why = "the receiver is cut off, because its handle has failed to open or close an address";
+            return Err(channel.error(ErrorKind::NotAvailable, why));
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the leader does not answer, or is replaced meanwhile.
+    async fn ask(
+        &self,
+        roads: &Roads,
+        answers: &mut mpsc::UnboundedReceiver<(Token, Answer)>,
+        token: Token,
+        poll: PushPoll,
+    ) -> Option<Response> {
+        let (site, partition) = (&self.channel.lanes.site, self.channel.partition);
+        let leader =
+            |image: &Image| image.topic_by_id(roads.id)?.partition(PartitionIndex(partition))?.leader;
+        let (asked, mut images) = (leader(&site.image()), site.images.clone());
+        roads.submit(partition, token, Op::Call(Request::Poll(poll).encode(&[]))).ok()?.then_some(())?;
+        let answer = async {
+            loop {
+                match answers.recv().await? {
+                    (other, _) if other != token => {}
+                    (_, Answer::Called(Ok(response))) => return Some(Response::decode(&response).0),
+                    _ => return None,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            response = tokio::time::timeout(POLL_MAX, answer) => response.ok()?,
+            _ = images.wait_for(|image| leader(image) != asked) => None,
+        }
+    }
+}
+
+impl Drop for ChannelPoller {
+    fn drop(&mut self) {
+        let senders = self.channel.table().map(|mut table| std::mem::take(&mut table.senders));
+        for sender in senders.unwrap_or_default().into_values() {
+            sender.unread.end.get_or_init(|| self.end.clone());
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The leader's side of the polls for pushes. A poll is also its channel's sign of life.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use highwater_shards::time::Instant;
+
+use crate::pushes::PushChannels;
+use crate::wire::{Entry, PushPoll, Response};
+
+/// A poll is answered after this long, also without pushes.
+const HOLD: Duration = Duration::from_secs(1);
+const SWEEP_EVERY: Duration = Duration::from_millis(100);
+/// A channel that holds so much does not wait for the next sweep.
+const URGENT_BYTES: usize = 1 << 20;
+
+struct Polled<C> {
+    held: Option<C>,
+    next: u64,
+    /// When the last poll came or was answered.
+    heard: Instant,
+}
+
+pub(super) struct PushPolls<C> {
+    by_channel: BTreeMap<u64, Polled<C>>,
+    sweep_at: Instant,
+    pub responses: Vec<(C, Response)>,
+}
+
+impl<C> PushPolls<C> {
+    pub fn new() -> Self {
+        Self { by_channel: BTreeMap::new(), sweep_at: Instant::ZERO, responses: Vec::new() }
+    }
+
+    /// Forgets all, so that each channel has its whole timeout to find the leader again.
+    pub fn take_callers(&mut self) -> impl Iterator<Item = C> + use<C> {
+        std::mem::take(&mut self.by_channel).into_values().filter_map(|polled| polled.held)
+    }
+
+    /// `channels` is `None` while the state is being saved.
+    pub fn on_poll(&mut self, now: Instant, caller: C, poll: PushPoll, channels: Option<&PushChannels>) {
+        if channels.is_none() && !self.by_channel.contains_key(&poll.channel) {
+            return self.responses.push((caller, Response::Again("the leader is taking a snapshot".into())));
+        }
+        let polled = Polled { held: Some(caller), next: poll.next, heard: now };
+        if let Some(earlier) = self.by_channel.insert(poll.channel, polled).and_then(|old| old.held) {
+            self.responses.push((earlier, Response::Again("the poll has come again".into())));
+        }
+        if let Some(channels) = channels {
+            self.serve(now, poll.channel, channels);
+        }
+    }
+
+    pub fn serve(&mut self, now: Instant, id: u64, channels: &PushChannels) {
+        let Some(polled) = self.by_channel.get_mut(&id) else { return };
+        let Some(channel) = channels.by_id.get(&id) else {
+            self.responses.extend(polled.held.take().map(|caller| (caller, Response::Evicted)));
+            self.by_channel.remove(&id);
+            return;
+        };
+        let Some(caller) = polled.held.take() else { return };
+        if channel.bytes > URGENT_BYTES {
+            self.sweep_at = now;
+        }
+        match channel.read(polled.next) {
+            Some(pushes) if pushes.is_empty() => polled.held = Some(caller),
+            pushes => {
+                polled.heard = now;
+                self.responses.push((caller, pushes.map_or(Response::Evicted, Response::Pushes)));
+            }
+        }
+    }
+
+    /// Returns when [`Self::sweep`] is due.
+    pub fn due(&self, channels: Option<&PushChannels>) -> Option<Instant> {
+        let is_idle = self.by_channel.is_empty() && channels.is_none_or(|of| of.by_id.is_empty());
+        (!is_idle).then_some(self.sweep_at)
+    }
+
+    /// Answers old polls. Returns an entry if pushes were confirmed, or channels have been silent for `timeout`.
+    pub fn sweep(
+        &mut self,
+        now: Instant,
+        timeout: Duration,
+        channels: Option<&PushChannels>,
+    ) -> Option<Entry> {
+        // A leader that was paused could not hear anybody.
+        let was_paused = now.since(self.sweep_at) > HOLD;
+        self.sweep_at = now + SWEEP_EVERY;
+        for polled in self.by_channel.values_mut() {
+            if was_paused && polled.held.is_none() {
+                polled.heard = now;
+            } else if let Some(caller) = polled.held.take_if(|_| now.since(polled.heard) >= HOLD) {
+                polled.heard = now;
+                self.responses.push((caller, Response::Pushes(Vec::new())));
+            }
+        }
+        let (mut confirmed, mut silent) = (Vec::new(), Vec::new());
+        for (id, channel) in &channels?.by_id {
+            let polled = self.by_channel.entry(*id).or_insert(Polled { held: None, next: 0, heard: now });
+            if polled.held.is_none() && now.since(polled.heard) > timeout {
+                silent.push(*id);
+            } else if polled.next > channel.first && channel.bytes > 0 {
+                confirmed.push((*id, polled.next));
+            }
+        }
+        (!confirmed.is_empty() || !silent.is_empty()).then_some(Entry::Channels { confirmed, silent })
+    }
+}
