@@ -396,6 +396,7 @@ pub(super) fn alter(
             Err(invalid("the resource is in the request more than once"))
         };
         let change = change.map(|alter| if replaces { delete_others(cx.view, alter) } else { alter });
+        let change = change.and_then(|alter| crate::shares::authorize_letters(kafka, cx.view, header, alter));
         asking.put(kafka, header, result, change, &mut resources);
     }
     if resources.is_empty() {

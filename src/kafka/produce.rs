@@ -5,6 +5,7 @@
 //!
 //! This module does no I/O itself, and runs on the thread that serves the client's connection.
 
+use std::cell::LazyCell;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -115,25 +116,33 @@ impl Produce {
             let (key, topic) = read_topic(r, v, by_id, image)?;
             let service = services::log_of(topic).filter(|_| terms.refusal.is_none());
             let (found, is_node) = (topic, header.conn.listener() == ConnId::NODES);
-            let topic = match service {
-                Some(_) => topic,
-                None => kafka.authorize_found(image, &header, Operation::Write, &key, topic),
-            };
-            // Only coordinators and queues write to internal topics.
-            let is_internal = topic.is_ok_and(|topic| {
-                is_internal(&topic.name) && !(is_node && is_ledger(&topic.name))
-                    || services::is_closed(topic, &header)
+            // A call to a queue needs other rights, so `write` is checked, and its denial logged, only for records.
+            let topic = LazyCell::new(|| {
+                let topic = match service {
+                    Some(_) => topic,
+                    None => kafka.authorize_found(image, &header, Operation::Write, &key, topic),
+                };
+                // Only coordinators and queues write to internal topics.
+                let is_internal = topic.is_ok_and(|topic| {
+                    is_internal(&topic.name) && !(is_node && is_ledger(&topic.name))
+                        || services::is_closed(topic, &header)
+                });
+                if is_internal { Err(ErrorCode::InvalidTopic) } else { topic }
             });
-            let topic = if is_internal { Err(ErrorCode::InvalidTopic) } else { topic };
             let partition_count = r.array_len(v, if v.flexible { 6 } else { 8 })?;
             request.partitions.reserve(partition_count);
             for _ in 0..partition_count {
                 let index = r.i32()?;
                 let records = r.bytes(v)?.filter(|records| !records.is_empty());
                 r.skip_tags(v)?;
+                let is_for_queue = records.as_deref().is_some_and(Call::is_one);
+                let topic = match is_for_queue {
+                    true => kafka.authorize_found(image, &header, Operation::Read, &key, found),
+                    false => *topic,
+                };
                 let target = match (terms.refusal, topic, records) {
-                    (None, _, Some(call)) if Call::is_one(&call) && found.is_ok() => {
-                        found.and_then(|topic| shares::admit(kafka, image, &header, (topic, index), call))
+                    (None, Ok(topic), Some(call)) if is_for_queue => {
+                        shares::admit(kafka, image, &header, (topic, index), call)
                     }
                     (Some(code), _, _) | (None, Err(code), _) => Err(code),
                     (None, Ok(topic), request) if service.is_some() => {

@@ -7,12 +7,17 @@ use std::time::Duration;
 use crate::command::{ConfigChange, ConfigOp};
 use crate::image::Image;
 use crate::request::{Refusal, Why};
+use crate::security::authorizer::Subject;
 use crate::topic_config::{ConfigKind, shorten};
 
 /// The header that names the time at which a record is delivered, in decimal ms since 1970.
 pub const DELIVER_AT_HEADER: &str = "highwater-deliver-at";
 /// The setting that names the topic for dead letters.
 pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
+/// The setting that puts a record's content into its dead letter.
+pub const COPIES_RECORD: &str = "errors.deadletterqueue.copy.record.enable";
+/// Holds the [`Subject`] that has asked for dead letters, if ACLs applied to it. Clients neither see nor set this.
+pub const LETTERS_OWNER: &str = "highwater.dead.letters.owner";
 const DEAD_LETTERS_PREFIX: &str = "dlq.";
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
@@ -51,7 +56,7 @@ use Allowed::{Flag, Number};
 pub const SETTINGS: [Setting; 17] = [
     row("consumer.heartbeat.interval.ms", "5000", Number(100..=HOUR_MS), "How often a member of a consumer group reports."),
     row("consumer.session.timeout.ms", "45000", Number(1000..=HOUR_MS), "How long a member of a consumer group may be silent."),
-    row("errors.deadletterqueue.copy.record.enable", "false", Flag, "Whether a dead letter has the record's key, value and headers."),
+    row(COPIES_RECORD, "false", Flag, "Whether a dead letter has the record's key, value and headers."),
     row(DEAD_LETTERS, "", Allowed::Topic, "The topic that is told of records which were rejected or delivered too often."),
     row("highwater.share.deliver.at.enable", "false", Flag, "Whether a record waits for the time in its header highwater-deliver-at."),
     row("highwater.share.fair.enable", "true", Flag, "Whether locks and waiting records are divided among the workers."),
@@ -153,8 +158,14 @@ fn setting(name: &str) -> Result<&'static Setting, String> {
 pub(crate) fn change(old: &GroupConfig, changes: &[ConfigChange]) -> Result<GroupConfig, Refusal> {
     let (mut new, invalid) = (old.clone(), |words| Refusal::new(Why::InvalidConfig, words));
     for ConfigChange { key, op } in changes {
+        if key == DEAD_LETTERS {
+            new.remove(LETTERS_OWNER);
+        }
         match op {
             ConfigOp::Delete => new.remove(key),
+            ConfigOp::Set(value) if key == LETTERS_OWNER && Subject::from_setting(value).is_some() => {
+                new.insert(key.clone(), value.clone())
+            }
             ConfigOp::Set(value) => {
                 setting(key).and_then(|setting| setting.check(value)).map_err(invalid)?;
                 new.insert(key.clone(), value.clone())
@@ -217,7 +228,7 @@ impl ShareSettings {
             backoff_ms: number("highwater.share.retry.backoff.ms"),
             backoff_ms_max: number("highwater.share.retry.backoff.max.ms"),
             dead_letters: Some(value(DEAD_LETTERS)).filter(|name| !name.is_empty()).map(str::to_owned),
-            copies_record: value("errors.deadletterqueue.copy.record.enable") == "true",
+            copies_record: value(COPIES_RECORD) == "true",
         }
     }
 }

@@ -98,8 +98,11 @@ impl FeatureLevel {
     /// Nodes that support this level report their load. At this level and above, the metadata holds the state of
     /// balancing between nodes.
     pub const BALANCE: Self = Self(11);
+    /// At this level and above, the ledgers of queues may hold waiting records in pages, and the settings of a group
+    /// name the user on whose behalf its dead letters are written.
+    pub const SCHEDULES: Self = Self(12);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(11);
+    pub const HIGHEST: Self = Self(12);
 }
 
 impl Default for FeatureLevel {

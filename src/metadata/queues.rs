@@ -25,6 +25,12 @@ pub fn is_ledger(topic: &str) -> bool {
     topic.starts_with(LEDGER_PREFIX)
 }
 
+/// Returns the topic whose ledger has this name.
+#[inline]
+pub(crate) fn topic_of_ledger(name: &str) -> Option<TopicId> {
+    u128::from_str_radix(name.strip_prefix(LEDGER_PREFIX)?, 16).ok().map(TopicId)
+}
+
 /// The topics in which a share group has state.
 pub type ShareGroup = BTreeMap<TopicId, Subscription>;
 

@@ -25,7 +25,7 @@ const RULE_BYTES: usize = 1024;
 /// The memory that every node takes for the history of a tiered partition, with a million objects.
 const HISTORY_BYTES: usize = 6 * 1024;
 /// One share group in one partition.
-const QUEUE_BYTES: usize = 1024;
+const QUEUE_BYTES: usize = 4096;
 
 impl Plan {
     /// Refuses the request's remaining items if they do not all fit into `bytes_max`.

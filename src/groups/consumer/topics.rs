@@ -131,9 +131,9 @@ impl Topics {
         let may_get = |id: &TopicId| match rights {
             Rights::All => true,
             Rights::Unknown => acls.is_empty() || member.target.contains_key(id),
-            Rights::Of(subject) => image
-                .topic_by_id(*id)
-                .is_some_and(|topic| acls.allows(subject, Operation::Describe, Resource::Topic(&topic.name))),
+            Rights::Of(subject) => image.topic_by_id(*id).is_some_and(|topic| {
+                image.allows(subject, Operation::Describe, Resource::Topic(&topic.name))
+            }),
         };
         (!matching.iter().all(may_get)).then(|| matching.iter().copied().filter(may_get).collect())
     }

@@ -55,7 +55,7 @@ impl Kafka {
         operation: Operation,
         resource: Resource<'_>,
     ) -> bool {
-        self.subject(header).is_none_or(|subject| image.security.acls.allows(subject, operation, resource))
+        self.subject(header).is_none_or(|subject| image.allows(subject, operation, resource))
     }
 
     /// Checks that the sender may do `operation`. If it may not, the refusal is logged.
@@ -68,7 +68,7 @@ impl Kafka {
         resource: Resource<'_>,
     ) -> Result<(), Denied> {
         match self.subject(header) {
-            Some(subject) if !image.security.acls.allows(subject, operation, resource) => {
+            Some(subject) if !image.allows(subject, operation, resource) => {
                 Err(self.deny(subject, header, operation, resource))
             }
             _ => Ok(()),
@@ -137,8 +137,7 @@ impl Kafka {
     /// Returns the operations that the sender may do with `resource`, as a bit field (KIP-430).
     pub(crate) fn operations(&self, image: &Image, header: &Header, resource: Resource<'_>) -> i32 {
         let all = resource.operations();
-        let allowed =
-            self.subject(header).map_or(all, |subject| image.security.acls.allowed(subject, all, resource));
+        let allowed = self.subject(header).map_or(all, |subject| image.allowed(subject, all, resource));
         if allowed & Operation::Describe.bit() == 0 { 0 } else { allowed.into() }
     }
 

@@ -4,6 +4,7 @@
 //! This module is pure and runs on the shard core that has the client's connection.
 
 mod fetch;
+mod letters;
 mod members;
 mod offsets;
 mod sessions;
@@ -19,6 +20,7 @@ use highwater_shards::ids::{ConnId, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::mail::{Answer, Op};
 
 pub(super) use self::fetch::ShareFetch;
+pub(super) use self::letters::authorize_letters;
 pub(super) use self::sessions::ShareSessions;
 use super::api::ApiKey;
 use super::errors::ErrorCode;
@@ -98,7 +100,7 @@ fn replied(answer: &Answer) -> (wire::Reply, Bytes) {
     }
 }
 
-/// Returns where a call goes that has come in a Produce request, if the sender may make it.
+/// Returns where a call goes that has come in a Produce request, if the sender, who may read the topic, may make it.
 pub(super) fn admit(
     kafka: &Kafka,
     image: &Image,
@@ -106,7 +108,6 @@ pub(super) fn admit(
     (topic, index): (&Topic, i32),
     bytes: Bytes,
 ) -> Result<((ShardId, PartitionId), Op), ErrorCode> {
-    kafka.authorize(image, header, Operation::Read, Resource::Topic(&topic.name))?;
     let is_readable = header.v.flexible && bytes.len() <= CALL_BYTES_MAX;
     let call = is_readable.then(|| Call::decode(&bytes)).flatten().ok_or(ErrorCode::InvalidRecord)?;
     kafka.authorize(image, header, Operation::Read, Resource::Group(call.group))?;

@@ -33,6 +33,9 @@ impl Image {
         match &change.edit {
             Edit::Configure(changes) => {
                 let config = group_config::change(self.config_of_group(name), changes)?;
+                if config.contains_key(group_config::LETTERS_OWNER) {
+                    self.set_feature_level(self.feature_level.max(FeatureLevel::SCHEDULES), delta)?;
+                }
                 match config.is_empty() {
                     true => self.group_configs.remove(name),
                     false => self.group_configs.insert(name.into(), Arc::new(config)),

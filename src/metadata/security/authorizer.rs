@@ -18,6 +18,8 @@ use imbl::OrdSet;
 
 use super::acl::{Acl, AclFilter, Operation, Pattern, Permission, Resource, ResourceType, WILDCARD};
 use super::trie::Trie;
+use crate::image::Image;
+use crate::queues::topic_of_ledger;
 
 /// The principal that matches every client.
 const EVERYONE: &str = "User:*";
@@ -47,6 +49,53 @@ impl Subject {
         let key = key_of(&principal);
         self.principals.push((principal, key));
         self
+    }
+
+    /// Returns the form in which a setting stores the subject. Each principal follows its length, since it can be any text.
+    #[doc(hidden)]
+    pub fn to_setting(&self) -> String {
+        let principals = self.principals.iter().map(|(name, _)| format!("{} {name}", name.len()));
+        format!("{} {} {}", self.host, self.allow_if_no_acl, String::from_iter(principals))
+    }
+
+    /// See [`Self::to_setting`].
+    #[doc(hidden)]
+    pub fn from_setting(text: &str) -> Option<Self> {
+        let mut words = text.splitn(3, ' ');
+        let (host, allow_if_no_acl) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let (mut rest, mut principals) = (words.next()?, Vec::new());
+        while !rest.is_empty() {
+            let (len, after) = rest.split_once(' ')?;
+            let (name, after) = after.split_at_checked(len.parse().ok()?)?;
+            principals.push((name.to_owned(), key_of(name)));
+            rest = after;
+        }
+        Some(Self { principals, host, allow_if_no_acl })
+    }
+}
+
+impl Image {
+    /// Like [`Acls::allowed`], but a topic that holds the data of another one needs the same right on that one too.
+    #[doc(hidden)]
+    #[inline]
+    pub fn allowed(&self, subject: &Subject, wanted: u16, resource: Resource<'_>) -> u16 {
+        let acls = &self.security.acls;
+        let own = acls.allowed(subject, wanted, resource);
+        self.parent_topic(resource).map_or(own, |parent| acls.allowed(subject, own, Resource::Topic(parent)))
+    }
+
+    /// See [`Self::allowed`].
+    #[doc(hidden)]
+    #[inline]
+    pub fn allows(&self, subject: &Subject, operation: Operation, resource: Resource<'_>) -> bool {
+        self.allowed(subject, operation.bit(), resource) != 0
+    }
+
+    /// Returns the topic whose ACLs also cover `resource`.
+    #[inline]
+    fn parent_topic<'a>(&'a self, resource: Resource<'a>) -> Option<&'a str> {
+        let Resource::Topic(name) = resource else { return None };
+        Some(&self.topic_by_id(topic_of_ledger(name)?)?.name)
     }
 }
 
