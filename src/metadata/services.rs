@@ -4,7 +4,7 @@
 use super::image::Topic;
 use super::topic_config::{SERVICE, SKIPPED};
 
-const SNAPSHOTS_SUFFIX: &str = ".snapshots";
+pub(crate) const SNAPSHOTS_SUFFIX: &str = ".snapshots";
 /// No record batch begins like this, since its offset would be negative.
 const MAGIC: [u8; 2] = [0xff, b'S'];
 
