@@ -88,7 +88,13 @@ pub(super) fn describe(
             ..DescribeConfigsResult::default()
         };
         let target = acl_resource(resource.resource_type, &resource.resource_name);
-        let permitted = kafka.authorize(image, header, Operation::DescribeConfigs, target);
+        // Whoever may see a topic may know that it is a service's.
+        let asks_purpose = matches!(target, Resource::Topic(_))
+            && resource.configuration_keys.as_deref().is_some_and(|keys| keys == [topic_config::SERVICE]);
+        let permitted = match asks_purpose && kafka.allows(image, header, Operation::Describe, target) {
+            true => Ok(()),
+            false => kafka.authorize(image, header, Operation::DescribeConfigs, target),
+        };
         match permitted.map_err(Refusal::from).and_then(|()| entries(kafka, image, resource)) {
             Ok(mut entries) => {
                 let keys = resource.configuration_keys.as_deref().filter(|keys| !keys.is_empty());
@@ -396,6 +402,7 @@ pub(super) fn alter(
             Err(invalid("the resource is in the request more than once"))
         };
         let change = change.map(|alter| if replaces { delete_others(cx.view, alter) } else { alter });
+        let change = change.and_then(|alter| crate::shares::authorize_letters(kafka, cx.view, header, alter));
         asking.put(kafka, header, result, change, &mut resources);
     }
     if resources.is_empty() {
