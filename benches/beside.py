@@ -5,6 +5,7 @@
     benches/beside.py alone                 the same sections without Kafka
     benches/beside.py aeron                 a replicated service beside Aeron Cluster; needs Maven and Java 17
     benches/beside.py queues                a share group beside Kafka; needs Maven, Java 17 and Go
+    benches/beside.py mqtt                  the broker of examples/mqtt beside Mosquitto, which must be installed
     benches/beside.py epoll                 both back ends beside Kafka; needs Maven and Java 17
     benches/beside.py path/to/highwater     many short loads beside another build
     benches/beside.py plain                 TLS for clients (one node) and between nodes (three) beside none; needs openssl
@@ -28,7 +29,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from comparison import aeron, backends, queues, table
+from comparison import aeron, backends, mqtt, queues, table
 from comparison.brokers import Brokers, Highwater, fetch_kafka
 from comparison.loads import BESIDE_HIGHWATER, BESIDE_PLAIN, Load
 from comparison.page import omb, run, text
@@ -68,10 +69,11 @@ def rate(word: str) -> int:
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("other", help="`kafka`, `aeron`, `queues`, `epoll`, `alone`, `plain`, or the path of another highwater binary")
+    add("other", help="`kafka`, `aeron`, `queues`, `mqtt`, `epoll`, `alone`, `plain`, or the path of another highwater binary")
     add("--node", type=Path, default=BUILT / "highwater")
     add("--bench", type=Path, default=BUILT / "highwater-bench")
     add("--ledger", type=Path, default=BUILT / "examples/ledger", help="the service for `aeron` and the section `calls`")
+    add("--mqtt", type=Path, default=BUILT / "highwater-mqtt")
     add("--dir", type=Path, default=TARGET, help="a folder on the disk to measure")
     add("--runs", type=int, help="rounds (default: 3); with 0, `kafka` only shows or writes what is saved")
     add("--duration", type=duration, help="of a run, such as 500ms or 1m (default: 30s for `kafka` and `alone`, else 3s)")
@@ -107,6 +109,10 @@ def parse() -> argparse.Namespace:
         parser.error("--brokers baseline needs --baseline")
     if options.omb and not (options.omb / "driver-kafka").is_dir():
         parser.error(f"{options.omb} is no checkout of the OpenMessaging Benchmark")
+    if options.other == "mqtt":
+        if not options.mqtt.is_file():
+            parser.error(f"{options.mqtt} is missing: cargo build --profile dist --bin highwater-mqtt")
+        return options
     others = [] if options.other in ("kafka", "aeron", "queues", "epoll", "alone", "plain") else [Path(options.other)]
     others += [options.baseline] if options.baseline else []
     clients = {"aeron": [options.ledger], "queues": []}.get(options.other, [options.bench])
@@ -242,6 +248,9 @@ def main() -> int:
         )
         if options.other == "queues":
             queues.compare(setting, TARGET)
+            return 0
+        if options.other == "mqtt":
+            mqtt.compare(setting, options.mqtt.resolve(), TARGET, options.only)
             return 0
         if options.other == "epoll":
             return int(not backends.compare(setting, backends.contenders(setting, fetch_kafka(TARGET)), loads))

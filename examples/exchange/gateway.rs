@@ -24,15 +24,15 @@ impl Protocol for Gateway {
         let Ok(trader) = session.frame().await[..].try_into().map(u32::from_be_bytes) else { return Ok(()) };
         let books = session.service::<Books>("books")?;
 
-        let (mut fills, pushing) = (session.consumer(FILLS)?.open()?, session.clone());
+        let (mut fills, pushing) = (session.subscribe(FILLS).await?, session.clone());
         session.spawn(async move {
             let (as_buyer, as_seller) = (format!(" buyer {trader} "), format!(" seller {trader}"));
             loop {
-                for fill in &fills.next().await? {
-                    let text = String::from_utf8_lossy(fill.value().unwrap_or_default());
-                    if text.contains(&as_buyer) || text.ends_with(&as_seller) {
-                        pushing.send(format!("F{text}").as_bytes());
-                    }
+                let fill = fills.next().await?;
+                let text = String::from_utf8_lossy(fill.value().map_or(&[], |value| value));
+                if text.contains(&as_buyer) || text.ends_with(&as_seller) {
+                    pushing.room().await?;
+                    pushing.send(format!("F{text}").as_bytes());
                 }
             }
         });

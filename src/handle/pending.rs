@@ -131,13 +131,17 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 /// Blocks like `block_on`, except on the thread of a shard, which may be the one that has to do the work.
 pub(crate) fn wait_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    run_off_core(future, SPIN)
+}
+
+fn run_off_core<T>(future: impl Future<Output = Result<T>>, spin: Duration) -> Result<T> {
     #[cfg(feature = "node")]
     if highwater_shards::reactor::outside::is_shard_thread() {
         let words = "`.wait()` would block one of the node's cores: use `.await` there";
         let refusal = || Err(Error::new(super::ErrorKind::Invalid, words).unknown());
         return run(future, Duration::ZERO, Some(Instant::now())).unwrap_or_else(refusal);
     }
-    block_on(future)
+    run(future, spin, None).expect("without a limit there is an outcome")
 }
 
 /// Blocks like `block_on`, but returns `None` if `future` does not complete within `time`.
@@ -145,10 +149,10 @@ pub(crate) fn block_on_for<T>(future: &mut (impl Future<Output = T> + Unpin), ti
     run(future, SPIN, Instant::now().checked_add(time))
 }
 
-/// Blocks like `block_on`, but sleeps at once: no answer crosses a network within [`SPIN`].
+/// Blocks like `wait_on`, but sleeps at once: no answer crosses a network within [`SPIN`].
 #[cfg(feature = "node")]
-pub(crate) fn sleep_on<T>(future: impl Future<Output = T>) -> T {
-    run(future, Duration::ZERO, None).expect("without a limit there is an outcome")
+pub(crate) fn sleep_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    run_off_core(future, Duration::ZERO)
 }
 
 fn run<T>(future: impl Future<Output = T>, spin: Duration, until: Option<Instant>) -> Option<T> {

@@ -47,13 +47,16 @@ impl Session {
         (!self.is_allowed(operation, Resource::Cluster)).then(|| Pending::ready(Err(error)))
     }
 
-    /// Returns a handle for calls and queries, wherever the leaders are.
+    /// Returns a handle for calls and queries, wherever the leaders are. Calls need `write`, and queries `read`.
     ///
     /// # Errors
-    /// When there is no such service yet, or the user may not write its topic now.
+    /// When there is no such service yet, or the user may neither read nor write its topic now.
     pub fn service<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
-        self.authorize(Operation::Write, name)?;
-        self.service_of_core(name)
+        let [read, write] = [Operation::Read, Operation::Write].map(|operation| self.authorize(operation, name));
+        let (may_read, may_write) = (read.is_ok(), write.is_ok());
+        // A user without rights does not learn whether the service exists.
+        read.or(write)?;
+        self.service_of_core(name)?.restricted(may_read, may_write)
     }
 
     fn service_of_core<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {

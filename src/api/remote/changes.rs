@@ -13,7 +13,7 @@ use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::admin::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, DeleteTopicsRequest};
-use crate::kafka::messages::admin::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest};
+use crate::kafka::messages::cluster::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest};
 use crate::kafka::messages::shares::ShareGroupHeartbeatRequest;
 use crate::metadata::command::{Edit, QueueChange};
 use crate::metadata::request::{ConfigChange, ConfigOp, NewTopic, Refusal, Reply, Request, Why};

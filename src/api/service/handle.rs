@@ -34,7 +34,7 @@ use crate::api::gathering::{Gathering, Interest};
 use crate::api::roads::Roads;
 use crate::api::site::Site;
 use crate::entropy::entropy;
-use crate::handle::{Error, ErrorKind, Result, block_on, block_on_for, sleep_on};
+use crate::handle::{Error, ErrorKind, Result, wait_on, block_on_for, sleep_on};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// How many bytes may wait for one partition.
@@ -121,7 +121,7 @@ impl<T: Reply> Answering<T> {
     /// [`Error::outcome`] says whether the command may take effect all the same.
     pub fn wait(self) -> Result<T> {
         self.look()
-            .unwrap_or_else(|| if self.lanes.site.far.is_some() { sleep_on(self) } else { block_on(self) })
+            .unwrap_or_else(|| if self.lanes.site.far.is_some() { sleep_on(self) } else { wait_on(self) })
     }
 
     /// Blocks this thread until the answer is there, or returns `None` after `time`.

@@ -1,0 +1,51 @@
+//! A clustered, durable MQTT 3.1.1 broker. `docs/broker.md` walks through it.
+//!
+//! It has the commands and the configuration of `highwater`. `MQTT_LISTEN` (default 127.0.0.1:1883) and
+//! `MQTT_TLS_LISTEN` name its addresses, or `none`.
+
+mod commands;
+mod connect;
+mod connection;
+mod deliveries;
+mod packets;
+mod retained;
+mod sessions;
+mod topics;
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+
+use highwater::{Error, Result, Topic, Wiping};
+
+use crate::connect::Mqtt;
+use crate::sessions::Sessions;
+
+/// The topic of all messages. A record's key is its MQTT topic, and its value the payload.
+const MESSAGES: &str = "mqtt";
+/// The service of sessions and retained messages.
+const SESSIONS: &str = "mqtt-sessions";
+const PARTITIONS: u32 = 6;
+
+#[global_allocator]
+static ALLOCATOR: Wiping<mimalloc::MiMalloc> = Wiping(mimalloc::MiMalloc);
+
+fn main() -> ExitCode {
+    highwater::run(|node| {
+        let durable = |name| Topic::new(name).partitions(PARTITIONS).setting("highwater.durability", "fsync");
+        let messages = durable(MESSAGES).setting("highwater.commit", "quorum");
+        let mut node = node.topic(messages).service(durable(SESSIONS), Sessions::default);
+        if let Some(address) = address("MQTT_LISTEN", "127.0.0.1:1883")? {
+            node = node.protocol(address, Mqtt::<false>::new);
+        }
+        if let Some(address) = address("MQTT_TLS_LISTEN", "none")? {
+            node = node.protocol(address, Mqtt::<true>::new);
+        }
+        Ok(node)
+    })
+}
+
+fn address(variable: &str, default: &str) -> Result<Option<SocketAddr>> {
+    let text = std::env::var(variable).unwrap_or_else(|_| default.into());
+    let refusal = |_| Error::other(format!("{variable} is {text:?}: give IP:PORT or `none`"));
+    (text != "none").then(|| text.parse().map_err(refusal)).transpose()
+}
