@@ -18,10 +18,10 @@ use highwater_shards::reactor::outside::Gate;
 use super::inbox::{Inbox, Owner};
 use super::record::Records;
 use super::rights::Rights;
-use crate::metadata::security::acl::{Operation, Resource};
 use super::roads::Roads;
 use super::site::Site;
-use crate::handle::{Error, ErrorKind, Result, wait_on, block_on_for, until_stopped};
+use crate::handle::{Error, ErrorKind, Result, block_on_for, until_stopped, wait_on};
+use crate::metadata::security::acl::{Operation, Resource};
 
 /// Backoff before retrying a failed read of a partition.
 const RETRY: Duration = Duration::from_millis(20);

@@ -12,7 +12,7 @@ use highwater_shards::ids::NodeId;
 use tokio::sync::watch;
 
 use super::site::Site;
-use crate::handle::{Error, Result, wait_on, block_on_for, until_stopped};
+use crate::handle::{Error, Result, block_on_for, until_stopped, wait_on};
 use crate::metadata::image::{Image, Topic};
 
 /// A change in the cluster.

@@ -55,21 +55,21 @@ use highwater_shards::ids::{NodeId, PartitionIndex, ShardId};
 use tokio::sync::{mpsc, watch};
 
 pub use crate::handle::{Error, ErrorKind, Outcome, Pending, Result};
+#[doc(inline)]
+pub use crate::metadata::security::acl::{Operation, Resource};
 pub use consumer::{Consumer, ConsumerBuilder, Next, Start};
 pub use events::{Event, Events, NextChange};
 pub use group::{Group, GroupBuilder, GroupEvent, NextEvent};
 pub use highwater_shards::batch::Compression;
 pub use producer::{Delivery, Full, Placed, Producer, ProducerBuilder};
 pub use protocol::{Protocol, ProtocolLimits, Session, SessionHandle};
-pub use subscription::{KeyFilter, SharedRecord, Subscription};
-#[doc(inline)]
-pub use crate::metadata::security::acl::{Operation, Resource};
 pub use queue::{Job, Queue, QueueBuilder};
 pub use record::{Read, Record, Records};
 pub use remote::{Remote, RemoteBuilder};
 pub use resident::{AppendId, Caller, Calls, Core, Partition, ReadId, Resident};
 pub use serving::{OnCores, Serving};
 pub use store::{Changes, Store, Upcoming};
+pub use subscription::{KeyFilter, SharedRecord, Subscription};
 pub use topic::Topic;
 pub use transaction::Transaction;
 

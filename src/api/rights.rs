@@ -25,7 +25,9 @@ impl Rights {
     }
 
     pub fn allow(&self, site: &Site, operation: Operation, resource: Resource<'_>) -> bool {
-        self.0.as_ref().is_none_or(|subject| site.images.borrow().security.acls.allows(subject, operation, resource))
+        self.0
+            .as_ref()
+            .is_none_or(|subject| site.images.borrow().security.acls.allows(subject, operation, resource))
     }
 
     pub fn check(&self, site: &Site, operation: Operation, resource: Resource<'_>) -> Result<()> {

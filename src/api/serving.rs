@@ -349,8 +349,17 @@ impl OnCores {
                 // The seed is for SCRAM, which these protocols do not speak.
                 let security = config.security.clients.of_sessions([0; 32]);
                 let kafka = memory.bound(config).kafka;
-                make(ProtocolContext { hosts: Arc::clone(&hosts), security, resident: waiting.clone(), index, tails: Arc::clone(&tails), memory: memory.of_connections(),
- frame_bytes_max: kafka.request_bytes_max as usize, unsent_bytes_max: kafka.unsent_bytes_max as usize, connections: Default::default() })
+                make(ProtocolContext {
+                    hosts: Arc::clone(&hosts),
+                    security,
+                    resident: waiting.clone(),
+                    index,
+                    tails: Arc::clone(&tails),
+                    memory: memory.of_connections(),
+                    frame_bytes_max: kafka.request_bytes_max as usize,
+                    unsent_bytes_max: kafka.unsent_bytes_max as usize,
+                    connections: Default::default(),
+                })
             }
         });
         let programs = BTreeMap::from_iter(
@@ -392,7 +401,8 @@ impl OnCores {
         hosts.start(site, node.addresses.protocols.iter().map(SocketAddr::port).collect());
         for topic in &self.topics {
             let topic = service::replicated(topic.clone(), &config.cluster);
-            let (mut ready, create) = (node.ready.clone(), super::topic::create_declared(Arc::clone(site), topic));
+            let (mut ready, create) =
+                (node.ready.clone(), super::topic::create_declared(Arc::clone(site), topic));
             site.spawn(async move {
                 if ready.wait_for(|ready| *ready).await.is_ok() {
                     create.await;

@@ -18,12 +18,12 @@ use crate::control::forming::show;
 use crate::error::Failure;
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use crate::kafka::api::Call;
-use crate::kafka::messages::coordinator::FindCoordinatorRequest;
-use crate::metadata::security::acl::Resource;
 use crate::kafka::errors::ErrorCode;
+use crate::kafka::messages::coordinator::FindCoordinatorRequest;
 use crate::kafka::messages::offsets::InitProducerIdRequest;
 use crate::metadata::image::{Image, Topic};
 use crate::metadata::request::{NewTopic, Reply, Request};
+use crate::metadata::security::acl::Resource;
 use crate::metadata::topic_config::{TopicDefaults, partition_config};
 use crate::runtime::{Command, KafkaRoute, NodeClient, ask};
 
@@ -119,7 +119,11 @@ impl Site {
             return Ok(slot.coordinator);
         }
         // This also creates the coordinators' topic. Version 3 is the last that asks for one key.
-        let find = FindCoordinatorRequest { key: key.to_owned(), key_type: i8::from(!is_group), ..Default::default() };
+        let find = FindCoordinatorRequest {
+            key: key.to_owned(),
+            key_type: i8::from(!is_group),
+            ..Default::default()
+        };
         let denials = [ErrorCode::GroupAuthorizationFailed, ErrorCode::TransactionalIdAuthorizationFailed];
         match self.call_any(1..=3, FIND_MAX, find).await {
             Ok(told) if told.error_code == 0 => Ok(Some(NodeId(told.node_id.cast_unsigned()))),
@@ -135,7 +139,8 @@ impl Site {
         timeout: Duration,
         request: C,
     ) -> Result<C::Response> {
-        let nodes = if self.far.is_some() { self.image().nodes.keys().copied().collect() } else { vec![self.node] };
+        let nodes =
+            if self.far.is_some() { self.image().nodes.keys().copied().collect() } else { vec![self.node] };
         let mut error = Error::new(ErrorKind::NotAvailable, "no node is known");
         for node in nodes {
             match self.line(node).call(versions.clone(), timeout, request.clone()).await {

@@ -10,7 +10,7 @@ use futures_util::Stream;
 
 use super::events::News;
 use super::site::Site;
-use crate::handle::{Error, Pending, Result, wait_on, block_on_for};
+use crate::handle::{Error, Pending, Result, block_on_for, wait_on};
 use crate::metadata::key_values::{KeyValues, StoreOp};
 use crate::metadata::request::{Reply, Request, Why};
 

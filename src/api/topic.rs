@@ -96,33 +96,34 @@ pub(super) fn delete(site: &Arc<Site>, name: &str) -> Pending<()> {
         }
         let topics = vec![TopicRef::Name(name)];
         match site.client.ask(Request::DeleteTopics { topics, timeout: CHANGE_MAX }).await {
-            Some(Reply::DeleteTopics(mut all)) if all.len() == 1 => all.remove(0).map(drop).map_err(Error::refused),
+            Some(Reply::DeleteTopics(mut all)) if all.len() == 1 => {
+                all.remove(0).map(drop).map_err(Error::refused)
+            }
             _ => Err(Error::stopped()),
         }
     })
 }
 
 pub(super) fn trim(site: &Arc<Site>, topic: &str, partition: u32, before: u64) -> Pending<()> {
-        let (site, name) = (Arc::clone(site), topic.to_owned());
-        Pending::begun(async move {
-            site.learn(&name).await?;
-            let image = site.image();
-            let topic =
-                image.topic(&name).filter(|topic| topic.partition(PartitionIndex(partition)).is_some());
-            let topic = topic.ok_or_else(|| {
-                Error::new(ErrorKind::Unknown, format!("there is no partition {name}/{partition}"))
-            })?;
-            service::check_ordinary(topic)?;
-            if !partition_config(topic, &image, &site.defaults).log.delete {
-                return Err(Error::new(
-                    ErrorKind::Invalid,
-                    format!("`{name}` keeps the last record of each key, and cannot be trimmed"),
-                ));
-            }
-            let (before, deadline) = (Some(Offset(before.min(i64::MAX as u64))), clock::now() + CHANGE_MAX);
-            match roads::run_once(&site, topic, partition, Op::DeleteRecords { before, deadline }).await {
-                Answer::Deleted(deleted) => deleted.map(drop).map_err(Error::from),
-                _ => unreachable!("a deletion is answered with the log's start"),
-            }
-        })
+    let (site, name) = (Arc::clone(site), topic.to_owned());
+    Pending::begun(async move {
+        site.learn(&name).await?;
+        let image = site.image();
+        let topic = image.topic(&name).filter(|topic| topic.partition(PartitionIndex(partition)).is_some());
+        let topic = topic.ok_or_else(|| {
+            Error::new(ErrorKind::Unknown, format!("there is no partition {name}/{partition}"))
+        })?;
+        service::check_ordinary(topic)?;
+        if !partition_config(topic, &image, &site.defaults).log.delete {
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                format!("`{name}` keeps the last record of each key, and cannot be trimmed"),
+            ));
+        }
+        let (before, deadline) = (Some(Offset(before.min(i64::MAX as u64))), clock::now() + CHANGE_MAX);
+        match roads::run_once(&site, topic, partition, Op::DeleteRecords { before, deadline }).await {
+            Answer::Deleted(deleted) => deleted.map(drop).map_err(Error::from),
+            _ => unreachable!("a deletion is answered with the log's start"),
+        }
+    })
 }

@@ -67,8 +67,8 @@ impl fmt::Debug for Transaction {
 impl Transaction {
     pub(super) fn open(site: &Arc<Site>, id: &str, rights: Rights) -> Pending<Self> {
         if let Err(error) = rights.check(site, Operation::Write, Resource::TransactionalId(id)) {
- return Pending::ready(Err(error));
-}
+            return Pending::ready(Err(error));
+        }
         let (done, opened) = Pending::channel(Error::stopped);
         let (lines, coordinators, sequences) = Default::default();
         let mut writer = Writer {
@@ -101,8 +101,8 @@ impl Transaction {
     pub fn publish(&mut self, topic: &str, record: Record<'_>) -> Result<()> {
         self.rights.check(&self.site, Operation::Write, Resource::Topic(topic))?;
         if self.site.partitions(topic) == 0 {
- self.site.know(topic)?;
-}
+            self.site.know(topic)?;
+        }
         let image = self.site.image();
         let found = image.topic(topic).ok_or_else(|| Error::no_topic(topic))?;
         let (count, len, batch_bytes_max) =
@@ -335,7 +335,11 @@ impl Writer {
             To::Transactions => Resource::TransactionalId(&self.id),
             To::Group(group) => Resource::Group(group),
             To::Leader(topic, index) => {
-                return Ok(self.site.image().topic(topic).and_then(|topic| topic.partition(PartitionIndex(index))?.leader));
+                return Ok(self
+                    .site
+                    .image()
+                    .topic(topic)
+                    .and_then(|topic| topic.partition(PartitionIndex(index))?.leader));
             }
         };
         let (kind, name) = of.parts();
@@ -367,7 +371,11 @@ impl Writer {
                             Some(ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch) => {
                                 return Err(failed(ErrorKind::Invalid, "another writer has opened it since"));
                             }
-                            Some(code @ (ErrorCode::TopicAuthorizationFailed | ErrorCode::GroupAuthorizationFailed | ErrorCode::TransactionalIdAuthorizationFailed)) => {
+                            Some(
+                                code @ (ErrorCode::TopicAuthorizationFailed
+                                | ErrorCode::GroupAuthorizationFailed
+                                | ErrorCode::TransactionalIdAuthorizationFailed),
+                            ) => {
                                 return Err(failed(ErrorKind::Denied, &format!("{code:?}")));
                             }
                             code => {

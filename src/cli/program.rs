@@ -8,8 +8,8 @@ use std::process::ExitCode;
 
 use serde_json::json;
 
-use crate::api::{Engine, OnCores, Serving, Settings};
 use super::{Cli, Command, DevCommand, ServeArgs, Stop, Supervisor};
+use crate::api::{Engine, OnCores, Serving, Settings};
 use crate::config::{AdminAccess, Config, Loaded, LogFormat};
 use crate::error::{ExitStatus, Failure};
 use crate::logging;
@@ -26,7 +26,8 @@ pub fn run(extend: impl FnOnce(Serving) -> crate::Result<Serving>) -> ExitCode {
             (format, loaded) = args.load();
             loaded.and_then(|loaded| {
                 let serving = extend(loaded.config.clone().into());
-                let serving = serving.map_err(|error| Failure::new(ExitStatus::Refused, error.to_string()))?;
+                let serving =
+                    serving.map_err(|error| Failure::new(ExitStatus::Refused, error.to_string()))?;
                 serve(&args, &loaded, &serving.on_cores())
             })
         }

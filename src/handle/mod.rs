@@ -10,6 +10,6 @@ mod pending;
 pub(crate) use error::until_stopped;
 pub use error::{Error, ErrorKind, Outcome, Result};
 pub use pending::Pending;
+pub(crate) use pending::{block_on, block_on_for};
 #[cfg(feature = "node")]
 pub(crate) use pending::{sleep_on, wait_on};
-pub(crate) use pending::{block_on, block_on_for};

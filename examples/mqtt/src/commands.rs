@@ -63,9 +63,18 @@ pub enum Command {
 pub enum Change {
     /// `id` is that of a packet with QoS 2, which has no further effect until it is released. `number` counts the
     /// connection's messages, so that none overtakes one whose call has failed.
-    Publish { number: u64, message: Message, id: Option<u16> },
-    Release { id: u16 },
-    Save { progress: Progress, filters: Option<Vec<Filter>> },
+    Publish {
+        number: u64,
+        message: Message,
+        id: Option<u16>,
+    },
+    Release {
+        id: u16,
+    },
+    Save {
+        progress: Progress,
+        filters: Option<Vec<Filter>>,
+    },
     DiscardWill,
 }
 
@@ -94,4 +103,3 @@ pub struct Resumed {
     pub filters: Vec<Filter>,
     pub progress: Progress,
 }
-

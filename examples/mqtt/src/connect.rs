@@ -8,9 +8,9 @@ use highwater::{Error, ErrorKind, Protocol, Result, Session};
 use mqtt_proto::v3::{Connack, Connect, ConnectReturnCode as Code, Packet};
 use tokio::sync::Semaphore;
 
+use crate::commands::{Answer, Author, Command, Message};
 use crate::connection::Connection;
 use crate::deliveries::Deliveries;
-use crate::commands::{Answer, Author, Command, Message};
 use crate::sessions::{SessionLink, Sessions};
 use crate::topics::{NAME_BYTES_MAX, acl_name, may_publish};
 use crate::{MESSAGES, SESSIONS, packets};
@@ -40,7 +40,10 @@ impl<const TLS: bool> Protocol for Mqtt<TLS> {
 
     fn connection_limits(&self) -> ProtocolLimits {
         // Each client chooses its own keep-alive. What it has sent before it hangs up outlasts a change of leaders.
-        ProtocolLimits::default().frame_bytes(packets::BYTES_MAX).idle(Duration::MAX).linger(Duration::from_secs(60))
+        ProtocolLimits::default()
+            .frame_bytes(packets::BYTES_MAX)
+            .idle(Duration::MAX)
+            .linger(Duration::from_secs(60))
     }
 
     async fn serve(&self, session: Session) -> Result<()> {
@@ -49,7 +52,9 @@ impl<const TLS: bool> Protocol for Mqtt<TLS> {
         session.keep_alive(None);
         let connect = match packets::decode(&frame) {
             Ok(Packet::Connect(connect)) => connect,
-            Err(mqtt_proto::Error::UnexpectedProtocol(_)) => return refuse(&session, Code::UnacceptableProtocolVersion),
+            Err(mqtt_proto::Error::UnexpectedProtocol(_)) => {
+                return refuse(&session, Code::UnacceptableProtocolVersion);
+            }
             _ => return Err(Error::other("its first packet is no CONNECT")),
         };
         if let Err(code) = admit(&session, &connect).await {
@@ -60,7 +65,8 @@ impl<const TLS: bool> Protocol for Mqtt<TLS> {
         let broker = session.privileged();
         broker.await_topic(MESSAGES).await?;
         broker.await_topic(SESSIONS).await?;
-        let (service, subscription) = (broker.service::<Sessions>(SESSIONS)?, broker.subscribe(MESSAGES).await?);
+        let (service, subscription) =
+            (broker.service::<Sessions>(SESSIONS)?, broker.subscribe(MESSAGES).await?);
 
         let named = Some(connect.client_id.to_string()).filter(|id| !id.is_empty());
         let mut takeover = service.receiver(named.clone().unwrap_or_else(|| session.peer().to_string()))?;
@@ -73,10 +79,15 @@ impl<const TLS: bool> Protocol for Mqtt<TLS> {
             retain: will.retain,
         });
         let home = partition(address.partition());
-        let answer = service.call(home, &Command::Connect { address, client: client.clone(), is_clean, will });
-        let Ok(Answer::Connected(resumed)) = answer.await else { return refuse(&session, Code::ServerUnavailable) };
+        let answer =
+            service.call(home, &Command::Connect { address, client: client.clone(), is_clean, will });
+        let Ok(Answer::Connected(resumed)) = answer.await else {
+            return refuse(&session, Code::ServerUnavailable);
+        };
         packets::send(&session, &Connack::new(resumed.was_present, Code::Accepted).into());
-        session.keep_alive((connect.keep_alive > 0).then(|| Duration::from_millis(1500) * connect.keep_alive.into()));
+        session.keep_alive(
+            (connect.keep_alive > 0).then(|| Duration::from_millis(1500) * connect.keep_alive.into()),
+        );
 
         let (author, stored) = (Author { client, epoch: resumed.epoch }, SessionLink { service, address });
         let deliveries = Deliveries::new(session.clone(), stored.clone(), subscription, *resumed, is_clean);

@@ -10,9 +10,9 @@ use mqtt_proto::QosPid;
 use mqtt_proto::v3::{Packet, Publish};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::commands::{Answer, Author, Change, Command, Message};
 use crate::deliveries::Deliveries;
 use crate::sessions::SessionLink;
-use crate::commands::{Answer, Author, Change, Command, Message};
 use crate::{packets, topics};
 
 /// How many of a client's packets may wait for their commit.
@@ -40,7 +40,13 @@ pub struct Connection<'a> {
 }
 
 impl<'a> Connection<'a> {
-    pub fn new(session: Session, stored: SessionLink, author: Author, deliveries: Deliveries, memory: &'a Semaphore) -> Self {
+    pub fn new(
+        session: Session,
+        stored: SessionLink,
+        author: Author,
+        deliveries: Deliveries,
+        memory: &'a Semaphore,
+    ) -> Self {
         Self { session, stored, author, published: 0, deliveries, memory, uncommitted: VecDeque::new() }
     }
 
@@ -79,12 +85,15 @@ impl<'a> Connection<'a> {
     async fn on_packet(&mut self, packet: Packet) -> Result<()> {
         match packet {
             Packet::Publish(publish) => self.publish(publish).await?,
-            Packet::Pubrel(pid) => self.begin(Change::Release { id: pid.value() }, 0, Some(Packet::Pubcomp(pid))).await?,
+            Packet::Pubrel(pid) => {
+                self.begin(Change::Release { id: pid.value() }, 0, Some(Packet::Pubcomp(pid))).await?
+            }
             Packet::Puback(pid) | Packet::Pubcomp(pid) => self.deliveries.on_complete(pid.value()),
             Packet::Pubrec(pid) => self.deliveries.on_received(pid),
             Packet::Subscribe(subscribe) => {
                 let topics = subscribe.topics.iter();
-                let granted = Vec::from_iter(topics.map(|(filter, qos)| self.deliveries.subscribe(filter, *qos as u8)));
+                let granted =
+                    Vec::from_iter(topics.map(|(filter, qos)| self.deliveries.subscribe(filter, *qos as u8)));
                 self.deliveries.commit_filters().await?;
                 packets::send_suback(&self.session, subscribe.pid, &granted);
             }
@@ -105,7 +114,12 @@ impl<'a> Connection<'a> {
             return Err(Error::other(format!("it may not publish to {:?}", &*topic_name)));
         }
         let bytes = topic_name.len() + payload.len();
-        let message = Message { topic: topic_name.to_string(), payload: payload.into(), qos: qos_pid.qos() as u8, retain };
+        let message = Message {
+            topic: topic_name.to_string(),
+            payload: payload.into(),
+            qos: qos_pid.qos() as u8,
+            retain,
+        };
         if retain {
             // This comes first, so that a new subscriber gets the message in at least one of the two ways.
             let _memory = self.reserve(bytes).await?;
@@ -124,7 +138,11 @@ impl<'a> Connection<'a> {
 
     async fn begin(&mut self, change: Change, bytes: usize, reply: Option<Packet>) -> Result<()> {
         let memory = self.reserve(bytes).await?;
-        self.uncommitted.push_back(Uncommitted { answer: self.stored.change(change), reply, _memory: memory });
+        self.uncommitted.push_back(Uncommitted {
+            answer: self.stored.change(change),
+            reply,
+            _memory: memory,
+        });
         Ok(())
     }
 

@@ -14,10 +14,10 @@ use highwater::{Error, Result, Session};
 use mqtt_proto::Pid;
 use mqtt_proto::v3::Packet;
 
+use crate::commands::{Answer, Change, Filter, InFlight, Message, Progress, Resumed, Source};
 use crate::packets::{self, Envelope};
 use crate::retained::{Page, Search};
 use crate::sessions::SessionLink;
-use crate::commands::{Answer, Change, Filter, InFlight, Message, Progress, Resumed, Source};
 use crate::topics::{self, NAME_BYTES_MAX};
 
 const IN_FLIGHT_MAX: usize = 256;
@@ -40,7 +40,8 @@ impl Outgoing {
             Some((_, Some(&[digit @ b'0'..=b'2']))) => digit - b'0',
             _ => 1,
         };
-        let (topic, payload) = (topic.unwrap_or_default().to_owned(), record.value().cloned().unwrap_or_default());
+        let (topic, payload) =
+            (topic.unwrap_or_default().to_owned(), record.value().cloned().unwrap_or_default());
         Self { acl_name: topics::acl_name(&topic), topic, payload, qos }
     }
 
@@ -78,7 +79,13 @@ pub struct Deliveries {
 }
 
 impl Deliveries {
-    pub fn new(session: Session, stored: SessionLink, mut subscription: Subscription, resumed: Resumed, is_clean: bool) -> Self {
+    pub fn new(
+        session: Session,
+        stored: SessionLink,
+        mut subscription: Subscription,
+        resumed: Resumed,
+        is_clean: bool,
+    ) -> Self {
         let Resumed { filters, progress, .. } = resumed;
         subscription.set_filters(filters.iter().flat_map(|filter| topics::keys(&filter.text)));
         if !filters.is_empty() {
@@ -105,12 +112,17 @@ impl Deliveries {
     /// Returns the QoS that is granted.
     pub fn subscribe(&mut self, filter: &str, qos: u8) -> Option<u8> {
         let since = self.unsubscribe(filter).map_or_else(|| self.subscription.ends(), |known| known.since);
-        if filter.len() > NAME_BYTES_MAX || self.filters.len() == FILTERS_MAX || !self.may_read(&topics::acl_name(filter)) {
+        if filter.len() > NAME_BYTES_MAX
+            || self.filters.len() == FILTERS_MAX
+            || !self.may_read(&topics::acl_name(filter))
+        {
             return None;
         }
         self.filters.push(Filter { text: filter.into(), qos, since });
         let count = self.stored.service.partitions();
-        for partition in (0..count).filter(|index| topics::prefix(filter).is_some() || *index == filter.partition(count)) {
+        for partition in
+            (0..count).filter(|index| topics::prefix(filter).is_some() || *index == filter.partition(count))
+        {
             let search = Search { filter: filter.into(), from: String::new() };
             self.searches.push_back(RetainedSearch { partition, search, qos, answer: None });
         }
@@ -154,9 +166,14 @@ impl Deliveries {
             return self.search_next().await;
         }
         let record = self.subscription.next().await?;
-        let (message, partition, offset) = (record.derived(Outgoing::of_record), record.partition(), record.offset());
-        let begun = self.filters.iter().filter(|of| of.since.get(partition as usize).is_none_or(|since| *since <= offset));
-        if let Some(qos) = begun.filter(|of| topics::matches(&of.text, &message.topic)).map(|of| of.qos).max() {
+        let (message, partition, offset) =
+            (record.derived(Outgoing::of_record), record.partition(), record.offset());
+        let begun = self
+            .filters
+            .iter()
+            .filter(|of| of.since.get(partition as usize).is_none_or(|since| *since <= offset));
+        if let Some(qos) = begun.filter(|of| topics::matches(&of.text, &message.topic)).map(|of| of.qos).max()
+        {
             self.deliver(message, qos, Source::Log { partition, offset });
         }
         Ok(())
@@ -166,7 +183,9 @@ impl Deliveries {
         let first = &mut self.searches[0];
         let look_up = || self.stored.service.look_up(partition(first.partition), &first.search);
         let page = first.answer.get_or_insert_with(look_up).await?;
-        self.retained.extend(page.messages.into_iter().map(|found| Message { qos: found.qos.min(first.qos), ..found }));
+        self.retained.extend(
+            page.messages.into_iter().map(|found| Message { qos: found.qos.min(first.qos), ..found }),
+        );
         match page.next {
             Some(next) => (first.search.from, first.answer) = (next, None),
             None => _ = self.searches.pop_front(),
@@ -181,12 +200,21 @@ impl Deliveries {
             return pending().await;
         }
         let message = match &source {
-            Some(Source::Log { partition, offset }) => {
-                self.subscription.record_at(*partition, *offset).await?.map(|record| record.derived(Outgoing::of_record))
-            }
+            Some(Source::Log { partition, offset }) => self
+                .subscription
+                .record_at(*partition, *offset)
+                .await?
+                .map(|record| record.derived(Outgoing::of_record)),
             Some(Source::Retained { topic }) => {
-                let look_up = || self.stored.service.look_up(topic, &Search { filter: topic.clone(), from: String::new() });
-                self.repeat_search.get_or_insert_with(look_up).await?.messages.pop().map(Outgoing::of_retained)
+                let look_up = || {
+                    self.stored.service.look_up(topic, &Search { filter: topic.clone(), from: String::new() })
+                };
+                self.repeat_search
+                    .get_or_insert_with(look_up)
+                    .await?
+                    .messages
+                    .pop()
+                    .map(Outgoing::of_retained)
             }
             None => None,
         };
@@ -198,7 +226,11 @@ impl Deliveries {
         match message.filter(|message| self.may_read(&message.acl_name)) {
             Some(message) => {
                 let is_retained = matches!(source, Some(Source::Retained { .. }));
-                Envelope { qos, id, is_retained, is_repeated: true }.send(&self.session, &message.topic, &message.payload);
+                Envelope { qos, id, is_retained, is_repeated: true }.send(
+                    &self.session,
+                    &message.topic,
+                    &message.payload,
+                );
             }
             // The client may hold the id, also if the message has been deleted.
             None if qos == 2 => self.on_received(Pid::try_from(id).map_err(Error::other)?),
@@ -217,7 +249,8 @@ impl Deliveries {
             return;
         }
         let (id, qos) = (self.next_id(), message.qos.min(qos_max));
-        let envelope = Envelope { qos, id, is_retained: matches!(source, Source::Retained { .. }), is_repeated: false };
+        let envelope =
+            Envelope { qos, id, is_retained: matches!(source, Source::Retained { .. }), is_repeated: false };
         if qos > 0 {
             self.progress.last_id = id;
             self.progress.in_flight.push_back(InFlight { id, qos, source: Some(source) });

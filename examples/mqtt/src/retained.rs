@@ -35,7 +35,8 @@ pub struct Page {
 impl RetainedMessages {
     /// An empty payload deletes. Returns `false` if there is no room.
     pub fn set(&mut self, author: Author, message: Message) -> bool {
-        let size = |author: &Author, of: &Message| author.client.len() + 2 * of.topic.len() + of.payload.len() + 256;
+        let size =
+            |author: &Author, of: &Message| author.client.len() + 2 * of.topic.len() + of.payload.len() + 256;
         let old = self.by_topic.get(&message.topic);
         // A node that stood still may pass on a message that its client has since replaced through another node.
         if old.is_some_and(|(known, _)| known.client == author.client && known.epoch > author.epoch) {
@@ -62,7 +63,9 @@ impl RetainedMessages {
             return page;
         };
         let candidates = self.by_topic.range(from.max(prefix).to_owned()..);
-        for (seen, (topic, (_, message))) in candidates.take_while(|(topic, _)| topic.starts_with(prefix)).enumerate() {
+        for (seen, (topic, (_, message))) in
+            candidates.take_while(|(topic, _)| topic.starts_with(prefix)).enumerate()
+        {
             if seen == PAGE_TOPICS || bytes >= PAGE_BYTES {
                 page.next = Some(topic.clone());
                 break;

@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 
-use highwater::service::{Address, Answering, Emit, Lookup, LookupFn, Pushing, Service, ServiceHandle, Step, partition};
+use highwater::service::{
+    Address, Answering, Emit, Lookup, LookupFn, Pushing, Service, ServiceHandle, Step, partition,
+};
 use rkyv::rancor::{Error as CodecError, Panic, ResultExt as _};
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -39,7 +41,14 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    fn connect(&mut self, step: &mut Step<'_, Self>, address: Address, client: String, is_clean: bool, will: Option<Message>) -> Answer {
+    fn connect(
+        &mut self,
+        step: &mut Step<'_, Self>,
+        address: Address,
+        client: String,
+        is_clean: bool,
+        will: Option<Message>,
+    ) -> Answer {
         if !step.is_open(address) {
             return Answer::Fenced;
         }
@@ -56,21 +65,34 @@ impl Sessions {
         }
         let kept = known.filter(|_| !is_clean);
         let (epoch, was_present) = (step.offset(), kept.is_some());
-        let session = StoredSession { epoch, address: Some(address), published: 0, is_clean, will, ..kept.unwrap_or_default() };
-        let resumed = Resumed { epoch, was_present, filters: session.filters.clone(), progress: session.progress.clone() };
+        let session = StoredSession {
+            epoch,
+            address: Some(address),
+            published: 0,
+            is_clean,
+            will,
+            ..kept.unwrap_or_default()
+        };
+        let resumed = Resumed {
+            epoch,
+            was_present,
+            filters: session.filters.clone(),
+            progress: session.progress.clone(),
+        };
         self.connected.insert(address, client.clone());
         self.by_client.insert(client, session);
         Answer::Connected(Box::new(resumed))
     }
 
     fn change(&mut self, step: &mut Step<'_, Self>, address: Address, change: Change) -> Answer {
-        let Some(session) = self.connected.get(&address).and_then(|client| self.by_client.get_mut(client)) else {
+        let Some(session) = self.connected.get(&address).and_then(|client| self.by_client.get_mut(client))
+        else {
             return Answer::Fenced;
         };
         match change {
             Change::Publish { number, .. } if number != session.published + 1 => return Answer::Fenced,
-Change::Publish { number, message, id } => {
-session.published = number;
+            Change::Publish { number, message, id } => {
+                session.published = number;
                 if id.is_none_or(|id| session.unreleased.insert(id)) {
                     emit(step, &message);
                 }
@@ -91,7 +113,8 @@ session.published = number;
 /// All messages of a client go to one partition, so they keep their order across topics.
 fn emit(step: &mut Step<'_, Sessions>, message: &Message) {
     let qos = [b'0' + message.qos.min(2)];
-    let record = Emit::new(&message.payload).key(&message.topic).header("qos", &qos).partition(step.partition());
+    let record =
+        Emit::new(&message.payload).key(&message.topic).header("qos", &qos).partition(step.partition());
     step.emit_record(MESSAGES, record);
 }
 
@@ -103,10 +126,16 @@ impl Service for Sessions {
 
     fn apply(&mut self, step: &mut Step<'_, Self>, command: &ArchivedCommand) -> Answer {
         match rkyv::deserialize::<Command, Panic>(command).always_ok() {
-            Command::Connect { address, client, is_clean, will } => self.connect(step, address, client, is_clean, will),
+            Command::Connect { address, client, is_clean, will } => {
+                self.connect(step, address, client, is_clean, will)
+            }
             Command::Change(address, change) => self.change(step, address, change),
             Command::Retain(author, message) => {
-                if self.retained.set(author, message) { Answer::Done } else { Answer::Full }
+                if self.retained.set(author, message) {
+                    Answer::Done
+                } else {
+                    Answer::Full
+                }
             }
         }
     }

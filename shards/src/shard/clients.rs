@@ -58,7 +58,17 @@ pub(super) struct Client<F: Front> {
 impl<F: Front> Client<F> {
     pub fn new(peer: SocketAddr, closing: bool) -> Self {
         let (session, certificate, waiting, pull) = (None, None, VecDeque::new(), Pull::default());
-        Self { peer, session, certificate, unsent_bytes: 0, waiting, receiving: true, is_end_waiting: false, closing, pull }
+        Self {
+            peer,
+            session,
+            certificate,
+            unsent_bytes: 0,
+            waiting,
+            receiving: true,
+            is_end_waiting: false,
+            closing,
+            pull,
+        }
     }
 }
 
@@ -197,7 +207,8 @@ impl<F: Front> Shard<F> {
     fn on_frame(&mut self, conn: ConnId, frame: Bytes) {
         if conn == ConnId::INSIDE {
             self.tell_host(HostInput::Wake);
-            self.front.on_knock(&mut |conn| self.replicas.answers.push_back((conn, Token(0), Answer::Readable)));
+            self.front
+                .on_knock(&mut |conn| self.replicas.answers.push_back((conn, Token(0), Answer::Readable)));
         } else {
             self.replicas.stats.frames += 1;
             self.replicas.stats.bytes_received += frame.len() as u64 + 4;
@@ -222,7 +233,9 @@ impl<F: Front> Shard<F> {
             }
             if client.is_end_waiting && client.waiting.is_empty() && client.session.is_some() {
                 client.is_end_waiting = false;
-                self.with_session(conn, |front, cx, session| front.on_duplex(cx, session, DuplexEvent::InputEnded));
+                self.with_session(conn, |front, cx, session| {
+                    front.on_duplex(cx, session, DuplexEvent::InputEnded)
+                });
                 continue;
             }
             if client.receiving != may && !client.closing {

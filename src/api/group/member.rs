@@ -18,11 +18,11 @@ use crate::handle::{Error, ErrorKind, Result};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::consumer_heartbeat::{ConsumerGroupHeartbeatRequest, TopicPartitions};
-use crate::metadata::security::acl::Resource;
 use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
     OffsetFetchRequestGroup, OffsetFetchRequestTopics,
 };
+use crate::metadata::security::acl::Resource;
 
 /// Lower bound of the request timeout. `TIMEOUT` is the upper bound.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -107,9 +107,10 @@ fn check(code: i16, message: Option<&str>) -> Result<(), Refused> {
         }
         Some(E::StaleMemberEpoch) => Err(Refused::Behind),
         Some(E::UnknownMemberId | E::FencedMemberEpoch) => Err(Refused::Gone),
-        Some(E::GroupAuthorizationFailed | E::TopicAuthorizationFailed) => {
-            Err(Refused::Final(Error::new(ErrorKind::Denied, "no ACL allows this user to read the group and its topic")))
-        }
+        Some(E::GroupAuthorizationFailed | E::TopicAuthorizationFailed) => Err(Refused::Final(Error::new(
+            ErrorKind::Denied,
+            "no ACL allows this user to read the group and its topic",
+        ))),
         _ => {
             let why = message.map_or_else(|| format!("error {code} of the coordinator"), str::to_owned);
             Err(Refused::Final(Error::new(ErrorKind::Invalid, why)))
@@ -264,7 +265,8 @@ impl Member {
         let line = match &mut self.coordinator {
             Some(line) => line,
             none => {
-                let node = self.site.coordinator(Resource::Group(&self.group)).await.map_err(Refused::Final)?;
+                let node =
+                    self.site.coordinator(Resource::Group(&self.group)).await.map_err(Refused::Final)?;
                 none.insert(self.site.line(node.ok_or(Refused::Elsewhere)?))
             }
         };

@@ -17,7 +17,7 @@ use super::consumer::{Consumer, ConsumerBuilder, Start};
 use super::record::{Readers, Records};
 use super::site::Site;
 use crate::entropy::entropy;
-use crate::handle::{Error, ErrorKind, Pending, Result, wait_on, block_on_for, until_stopped};
+use crate::handle::{Error, ErrorKind, Pending, Result, block_on_for, until_stopped, wait_on};
 use crate::metadata::cluster_id::ClusterId;
 
 /// A builder for joining a [`Group`].

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crossbeam_queue::SegQueue;
 
 use crate::api::gathering::Interest;
-use crate::handle::{Result, wait_on, block_on_for};
+use crate::handle::{Result, block_on_for, wait_on};
 
 /// Where a record was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -169,7 +169,11 @@ impl<P: Protocol> ProtocolFront<P> {
             limits,
             frame_len: P::IS_RAW.then_some(P::frame_len),
             services: RefCell::default(),
-            feeds: Feeds::new(&context.tails, context.memory.answers_bytes_max / 2, Arc::clone(&feeds_waker).into()),
+            feeds: Feeds::new(
+                &context.tails,
+                context.memory.answers_bytes_max / 2,
+                Arc::clone(&feeds_waker).into(),
+            ),
             large_frames: RefCell::default(),
             connections: Cell::new(0),
             unsent_bytes: Cell::new(0),
@@ -313,7 +317,8 @@ impl<P: Protocol> Front for ProtocolFront<P> {
     }
 
     fn in_flight(&self, running: &Option<Running>) -> usize {
-        let is_full = |of: &Running| of.tasks.len() >= TASKS_MAX || of.session.shared.inbound.borrow().is_full();
+        let is_full =
+            |of: &Running| of.tasks.len() >= TASKS_MAX || of.session.shared.inbound.borrow().is_full();
         if running.as_ref().is_some_and(is_full) { usize::MAX } else { 0 }
     }
 

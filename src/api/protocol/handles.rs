@@ -8,7 +8,10 @@ use super::Session;
 use crate::api::rights::Rights;
 use crate::api::roads::run_once;
 use crate::api::service::{Key, Service, ServiceHandle};
-use crate::api::{Calls, ConsumerBuilder, Events, GroupBuilder, ProducerBuilder, QueueBuilder, Resident, Store, Subscription, Topic, Transaction, topic};
+use crate::api::{
+    Calls, ConsumerBuilder, Events, GroupBuilder, ProducerBuilder, QueueBuilder, Resident, Store,
+    Subscription, Topic, Transaction, topic,
+};
 use crate::handle::{Error, ErrorKind, Pending, Result};
 use crate::kafka::security::{Operation, Resource};
 
@@ -52,7 +55,8 @@ impl Session {
     /// # Errors
     /// When there is no such service yet, or the user may neither read nor write its topic now.
     pub fn service<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
-        let [read, write] = [Operation::Read, Operation::Write].map(|operation| self.authorize(operation, name));
+        let [read, write] =
+            [Operation::Read, Operation::Write].map(|operation| self.authorize(operation, name));
         let (may_read, may_write) = (read.is_ok(), write.is_ok());
         // A user without rights does not learn whether the service exists.
         read.or(write)?;
@@ -127,12 +131,14 @@ impl Session {
 
     /// Like [`Engine::create_topic`](crate::Engine::create_topic). It needs `create`.
     pub fn create_topic(&self, topic: Topic) -> Pending<()> {
-        self.refusal(Operation::Create, &topic.0.name).unwrap_or_else(|| topic::create(&self.shared.site, topic))
+        self.refusal(Operation::Create, &topic.0.name)
+            .unwrap_or_else(|| topic::create(&self.shared.site, topic))
     }
 
     /// Like [`Engine::ensure_topic`](crate::Engine::ensure_topic). It needs `create`.
     pub fn ensure_topic(&self, topic: Topic) -> Pending<()> {
-        self.refusal(Operation::Create, &topic.0.name).unwrap_or_else(|| topic::ensure(&self.shared.site, topic))
+        self.refusal(Operation::Create, &topic.0.name)
+            .unwrap_or_else(|| topic::ensure(&self.shared.site, topic))
     }
 
     /// Like [`Engine::delete_topic`](crate::Engine::delete_topic). It needs `delete`.

@@ -40,7 +40,18 @@ pub(super) struct Inbound {
 impl Inbound {
     pub fn new(core: &Rc<OnCore>, conn: ConnId) -> Self {
         let (core, rest) = (Rc::clone(core), BytesMut::new());
-        Self { core, conn, next: None, rest, wanted: None, reserved: 0, reader: None, has_ended: false, error: None, taken: 0 }
+        Self {
+            core,
+            conn,
+            next: None,
+            rest,
+            wanted: None,
+            reserved: 0,
+            reader: None,
+            has_ended: false,
+            error: None,
+            taken: 0,
+        }
     }
 
     pub fn push(&mut self, bytes: Bytes) {

@@ -28,7 +28,16 @@ pub(super) struct Outbound {
 impl Outbound {
     pub fn new(core: &Rc<OnCore>) -> Self {
         let (parts, copied, waiting) = Default::default();
-        Self { core: Rc::clone(core), parts, copied, with_shard: 0, unsent: 0, excess: 0, waiting, is_broken: false }
+        Self {
+            core: Rc::clone(core),
+            parts,
+            copied,
+            with_shard: 0,
+            unsent: 0,
+            excess: 0,
+            waiting,
+            is_broken: false,
+        }
     }
 
     pub fn push(&mut self, head: &[u8], body: &Bytes) {
@@ -57,7 +66,8 @@ impl Outbound {
 
     /// A client that has taken everything has room, even if others use up the memory.
     pub fn has_room(&self) -> bool {
-        !self.is_broken && (self.unsent == 0 || (self.unsent < self.core.limits.unsent_bytes && !self.is_memory_short()))
+        !self.is_broken
+            && (self.unsent == 0 || (self.unsent < self.core.limits.unsent_bytes && !self.is_memory_short()))
     }
 
     /// Is ready with `false` if there will never be room.
@@ -76,7 +86,9 @@ impl Outbound {
         let context = &self.core.context;
         let is_memory_spent = self.core.unsent_bytes.get() > context.memory.answers_bytes_max;
         let allowed = if is_memory_spent { 0 } else { context.unsent_bytes_max.saturating_mul(2) };
-        self.excess > self.core.limits.unsent_bytes && self.unsent > self.with_shard && self.with_shard > allowed
+        self.excess > self.core.limits.unsent_bytes
+            && self.unsent > self.with_shard
+            && self.with_shard > allowed
     }
 
     pub fn take(&mut self) -> Vec<Bytes> {

@@ -68,7 +68,13 @@ impl fmt::Debug for Session {
 }
 
 impl Session {
-    pub(super) fn new(core: &Rc<OnCore>, site: &Arc<Site>, conn: ConnId, peer: SocketAddr, waker: Arc<SessionWaker>) -> Self {
+    pub(super) fn new(
+        core: &Rc<OnCore>,
+        site: &Arc<Site>,
+        conn: ConnId,
+        peer: SocketAddr,
+        waker: Arc<SessionWaker>,
+    ) -> Self {
         let shared = SessionState {
             core: Rc::clone(core),
             site: Arc::clone(site),
@@ -133,7 +139,10 @@ impl Session {
     /// # Errors
     /// When the client is gone.
     pub async fn room(&self) -> Result<()> {
-        poll_fn(|cx| self.shared.outbound.borrow_mut().poll_room(cx)).await.then_some(()).ok_or_else(disconnected)
+        poll_fn(|cx| self.shared.outbound.borrow_mut().poll_room(cx))
+            .await
+            .then_some(())
+            .ok_or_else(disconnected)
     }
 
     /// Whether nothing reaches the client any more.
@@ -173,9 +182,9 @@ impl Session {
         let watched = poll_fn(move |cx| {
             session.shared.is_starved.set(false);
             match task.as_mut().poll(cx) {
-                Poll::Ready(outcome) => {
-                    Poll::Ready(outcome.inspect_err(|error| session.report("failed", error)).is_err() || is_main)
-                }
+                Poll::Ready(outcome) => Poll::Ready(
+                    outcome.inspect_err(|error| session.report("failed", error)).is_err() || is_main,
+                ),
                 Poll::Pending if session.shared.is_starved.get() => Poll::Ready(false),
                 Poll::Pending => Poll::Pending,
             }
@@ -220,7 +229,11 @@ impl Session {
     }
 
     pub(super) fn set_user(&self, spellings: &[String]) {
-        self.shared.rights.replace(Rights::of(spellings, self.peer().ip(), &self.shared.core.context.security));
+        self.shared.rights.replace(Rights::of(
+            spellings,
+            self.peer().ip(),
+            &self.shared.core.context.security,
+        ));
         self.shared.user.replace(spellings[0].clone());
     }
 

@@ -65,7 +65,8 @@ impl SessionHandle {
 
     /// Sends a frame as soon as there is room. Fails as `Disconnected` if the client is gone.
     pub fn send(&self, frame: Bytes) -> Pending<()> {
-        let (permit, frames) = (Arc::clone(&self.room).acquire_many_owned(self.cost(&frame)), self.frames.clone());
+        let (permit, frames) =
+            (Arc::clone(&self.room).acquire_many_owned(self.cost(&frame)), self.frames.clone());
         Pending::begun(async move {
             let permit = permit.await.map_err(|_| disconnected())?;
             frames.send((frame, permit)).map_err(|_| disconnected())

@@ -12,8 +12,12 @@ use crate::client::ANSWER_GRACE;
 use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::kafka::errors::ErrorCode;
-use crate::kafka::messages::admin::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, DeleteTopicsRequest};
-use crate::kafka::messages::cluster::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest};
+use crate::kafka::messages::admin::{
+    CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, DeleteTopicsRequest,
+};
+use crate::kafka::messages::cluster::{
+    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
+};
 use crate::kafka::messages::shares::ShareGroupHeartbeatRequest;
 use crate::metadata::command::{Edit, QueueChange};
 use crate::metadata::request::{ConfigChange, ConfigOp, NewTopic, Refusal, Reply, Request, Why};
@@ -37,12 +41,15 @@ fn check(name: &str, code: i16, message: Option<String>) -> Result<()> {
         Some(E::TopicAlreadyExists) => ErrorKind::Exists,
         Some(E::UnknownTopicOrPartition) => ErrorKind::Unknown,
         Some(E::RequestTimedOut) => ErrorKind::TimedOut,
-        Some(E::NotController | E::NotCoordinator | E::CoordinatorNotAvailable | E::CoordinatorLoadInProgress) => {
-            ErrorKind::NotAvailable
-        }
+        Some(
+            E::NotController | E::NotCoordinator | E::CoordinatorNotAvailable | E::CoordinatorLoadInProgress,
+        ) => ErrorKind::NotAvailable,
         _ => ErrorKind::Invalid,
     };
-    Err(Error::new(kind, message.unwrap_or_else(|| format!("`{name}`: a node answers with Kafka's error {code}"))))
+    Err(Error::new(
+        kind,
+        message.unwrap_or_else(|| format!("`{name}`: a node answers with Kafka's error {code}")),
+    ))
 }
 
 pub async fn create_topic(site: &Arc<Site>, topic: NewTopic) -> Result<()> {
@@ -59,7 +66,8 @@ pub async fn create_topic(site: &Arc<Site>, topic: NewTopic) -> Result<()> {
 }
 
 pub async fn delete_topic(site: &Arc<Site>, name: String) -> Result<()> {
-    let request = DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.clone()], timeout_ms: TIMEOUT_MS };
+    let request =
+        DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.clone()], timeout_ms: TIMEOUT_MS };
     let response = site.call_any(5..=5, ANSWER_MAX, request).await?;
     response.responses.into_iter().try_for_each(|told| check(&name, told.error_code, told.error_message))
 }
@@ -90,7 +98,8 @@ async fn configure(site: &Arc<Site>, group: &str, settings: Vec<ConfigChange>) -
         AlterableConfig { name: key, config_operation: 0, value: Some(value) }
     };
     let configs = settings.into_iter().map(set).collect();
-    let resources = vec![AlterConfigsResource { resource_type: RESOURCE_GROUP, resource_name: group.into(), configs }];
+    let resources =
+        vec![AlterConfigsResource { resource_type: RESOURCE_GROUP, resource_name: group.into(), configs }];
     let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
     let response = site.call_any(0..=1, ANSWER_MAX, request).await?;
     response.responses.into_iter().try_for_each(|told| check(group, told.error_code, told.error_message))
@@ -116,11 +125,14 @@ async fn open_queue(site: &Arc<Site>, group: &str, topic: TopicId) -> Result<()>
 
 async fn join_and_leave(site: &Arc<Site>, join: &ShareGroupHeartbeatRequest) -> Result<()> {
     let group = &join.group_id;
-    let not_yet = || Error::new(ErrorKind::NotAvailable, format!("no coordinator assigns the topic to `{group}`"));
+    let not_yet =
+        || Error::new(ErrorKind::NotAvailable, format!("no coordinator assigns the topic to `{group}`"));
     let line = site.line(site.coordinator(Resource::Group(group)).await?.ok_or_else(not_yet)?);
     let joined = line.call(1..=1, ANSWER_MAX, join.clone()).await.map_err(|why| why.failure)?;
     check(group, joined.error_code, joined.error_message)?;
     // Otherwise the member's session expires.
-    let _ = line.call(1..=1, ANSWER_MAX, ShareGroupHeartbeatRequest { member_epoch: LEAVES, ..join.clone() }).await;
+    let _ = line
+        .call(1..=1, ANSWER_MAX, ShareGroupHeartbeatRequest { member_epoch: LEAVES, ..join.clone() })
+        .await;
     joined.assignment.filter(|of| !of.topic_partitions.is_empty()).map(drop).ok_or_else(not_yet)
 }

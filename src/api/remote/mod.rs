@@ -10,9 +10,9 @@ use std::time::Duration;
 use highwater_shards::ids::{LeaderEpoch, NodeId};
 use tokio::sync::{Notify, mpsc, watch};
 
+use super::rights::Rights;
 use super::service::{Service, ServiceHandle};
 use super::site::{Ask, Far, Site};
-use super::rights::Rights;
 use super::{ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, topic};
 use crate::client::line::{Dial, Line};
 use crate::client::{Access, Client, Login};

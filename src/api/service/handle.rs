@@ -34,7 +34,7 @@ use crate::api::gathering::{Gathering, Interest};
 use crate::api::roads::Roads;
 use crate::api::site::Site;
 use crate::entropy::entropy;
-use crate::handle::{Error, ErrorKind, Result, wait_on, block_on_for, sleep_on};
+use crate::handle::{Error, ErrorKind, Result, block_on_for, sleep_on, wait_on};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// How many bytes may wait for one partition.

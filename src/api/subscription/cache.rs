@@ -149,7 +149,8 @@ impl SpanCache {
     }
 
     pub fn find(&self, topic: TopicId, partition: u32, offset: u64) -> Option<&Rc<RecordSpan>> {
-        let (key, span) = self.spans.range((Bound::Excluded((topic, partition, offset)), Bound::Unbounded)).next()?;
+        let (key, span) =
+            self.spans.range((Bound::Excluded((topic, partition, offset)), Bound::Unbounded)).next()?;
         ((key.0, key.1) == (topic, partition) && span.offsets.contains(&offset)).then_some(span)
     }
 }

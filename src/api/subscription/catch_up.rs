@@ -47,11 +47,19 @@ impl CatchUpReader {
         let signal = Arc::new(Signal(AtomicWaker::new()));
         let inbox = Inbox::new(Arc::<Signal>::downgrade(&signal));
         let roads = Roads::new(topic, site, Arc::clone(&inbox) as _);
-        Self { site: Arc::clone(site), topic: Arc::clone(&topic.name), roads, inbox, signal, wanted: BTreeMap::new() }
+        Self {
+            site: Arc::clone(site),
+            topic: Arc::clone(&topic.name),
+            roads,
+            inbox,
+            signal,
+            wanted: BTreeMap::new(),
+        }
     }
 
     pub fn check(&self, partition: u32) -> Result<()> {
-        let unknown = || Error::new(ErrorKind::Unknown, format!("there is no partition {}/{partition}", self.topic));
+        let unknown =
+            || Error::new(ErrorKind::Unknown, format!("there is no partition {}/{partition}", self.topic));
         ((partition as usize) < self.site.partitions(&self.topic)).then_some(()).ok_or_else(unknown)
     }
 
@@ -98,17 +106,20 @@ impl CatchUpReader {
             let (offset, _) = queue[0];
             let span = match read {
                 Ok(read) if !read.records.is_empty() => {
-                    Records::new(&self.topic, partition, Offset(offset), read).map(|read| RecordSpan::new(offset, &read))
+                    Records::new(&self.topic, partition, Offset(offset), read)
+                        .map(|read| RecordSpan::new(offset, &read))
                 }
                 Err(ReadError { ends: Some(ends), .. }) if offset < ends.log_start.0 => {
                     Ok(RecordSpan::deleted(0..ends.log_start.0))
                 }
-                Err(ReadError { error: error @ (PartitionError::Damaged { .. } | PartitionError::CorruptBatch), .. }) => {
-                    Err(Error::new(ErrorKind::Damaged, format!("{}/{partition}: {error}", self.topic)))
-                }
-                Err(ReadError { error: error @ PartitionError::OffsetOutOfRange, .. }) => {
-                    Err(Error::new(ErrorKind::Invalid, format!("{}/{partition} at {offset}: {error}", self.topic)))
-                }
+                Err(ReadError {
+                    error: error @ (PartitionError::Damaged { .. } | PartitionError::CorruptBatch),
+                    ..
+                }) => Err(Error::new(ErrorKind::Damaged, format!("{}/{partition}: {error}", self.topic))),
+                Err(ReadError { error: error @ PartitionError::OffsetOutOfRange, .. }) => Err(Error::new(
+                    ErrorKind::Invalid,
+                    format!("{}/{partition} at {offset}: {error}", self.topic),
+                )),
                 _ => {
                     // Only this part of the log may be unreadable for now.
                     queue.rotate_left(1);
@@ -116,8 +127,11 @@ impl CatchUpReader {
                     continue;
                 }
             };
-            let is_served = |wanted: u64| wanted == offset || span.as_ref().is_ok_and(|span| span.offsets.contains(&wanted));
-            let subscribers = queue.iter().filter(|(wanted, _)| is_served(*wanted)).map(|(_, id)| *id).collect();
+            let is_served = |wanted: u64| {
+                wanted == offset || span.as_ref().is_ok_and(|span| span.offsets.contains(&wanted))
+            };
+            let subscribers =
+                queue.iter().filter(|(wanted, _)| is_served(*wanted)).map(|(_, id)| *id).collect();
             queue.retain(|(wanted, _)| !is_served(*wanted));
             self.read(partition);
             return Some(LogRead { partition, span, subscribers });

@@ -82,7 +82,9 @@ impl Feeds {
     }
 
     pub fn poll(&self) {
-        self.by_topic.borrow_mut().retain(|_, feed| feed.upgrade().is_some_and(|feed| feed.borrow_mut().poll(&self.waker)));
+        self.by_topic
+            .borrow_mut()
+            .retain(|_, feed| feed.upgrade().is_some_and(|feed| feed.borrow_mut().poll(&self.waker)));
     }
 
     pub fn reads(&self) -> [(&'static str, u64); 2] {
@@ -172,7 +174,9 @@ impl TopicFeed {
             waker.wake_by_ref();
         }
         for _ in 0..READS_MAX {
-            let Poll::Ready(event) = self.tail.events.poll_recv(&mut Context::from_waker(waker)) else { return true };
+            let Poll::Ready(event) = self.tail.events.poll_recv(&mut Context::from_waker(waker)) else {
+                return true;
+            };
             match event.unwrap_or_else(|| TailEvent::Failed(Error::stopped())) {
                 TailEvent::Ends(ends) => {
                     self.ends = ends;
@@ -211,7 +215,8 @@ impl TopicFeed {
         let mut by_filter = BTreeMap::new();
         for record in span.records_from(0) {
             self.index.matching(record.key().unwrap_or_default(), |ids| {
-                let (offsets, _) = by_filter.entry(std::ptr::from_ref(ids)).or_insert((record.offset()..0, ids));
+                let (offsets, _) =
+                    by_filter.entry(std::ptr::from_ref(ids)).or_insert((record.offset()..0, ids));
                 offsets.end = record.offset() + 1;
             });
         }
@@ -227,7 +232,11 @@ impl TopicFeed {
     }
 
     fn poll_begun(&mut self, id: u64, cx: &Context<'_>) -> Poll<Result<()>> {
-        if self.ends.is_empty() { self.subscribers.get_mut(&id).expect(KNOWN).wait(cx) } else { Poll::Ready(Ok(())) }
+        if self.ends.is_empty() {
+            self.subscribers.get_mut(&id).expect(KNOWN).wait(cx)
+        } else {
+            Poll::Ready(Ok(()))
+        }
     }
 
     pub fn set_filters(&mut self, id: u64, filters: Vec<KeyFilter>) {
@@ -269,7 +278,9 @@ impl TopicFeed {
                 continue;
             };
             let mut records = span.records_from(start).iter().take_while(|record| record.offset() < end);
-            let found = records.find(|record| subscriber.filters.iter().any(|filter| filter.matches(record.key().unwrap_or_default())));
+            let found = records.find(|record| {
+                subscriber.filters.iter().any(|filter| filter.matches(record.key().unwrap_or_default()))
+            });
             let next = found.map_or(span.offsets.end.min(end), |record| record.offset() + 1);
             subscriber.unread[partition as usize].start = next;
             if next == end {
@@ -285,9 +296,19 @@ impl TopicFeed {
         subscriber.wait(cx)
     }
 
-    pub fn poll_record(&mut self, id: u64, partition: u32, offset: u64, cx: &Context<'_>) -> Poll<Result<Option<SharedRecord>>> {
+    pub fn poll_record(
+        &mut self,
+        id: u64,
+        partition: u32,
+        offset: u64,
+        cx: &Context<'_>,
+    ) -> Poll<Result<Option<SharedRecord>>> {
         if let Some(span) = self.caches.borrow().find(self.topic, partition, offset) {
-            return Poll::Ready(Ok(span.records_from(offset).first().filter(|record| record.offset() == offset).cloned()));
+            return Poll::Ready(Ok(span
+                .records_from(offset)
+                .first()
+                .filter(|record| record.offset() == offset)
+                .cloned()));
         }
         self.catch_up.check(partition)?;
         let subscriber = self.subscribers.get_mut(&id).expect(KNOWN);

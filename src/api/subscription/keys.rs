@@ -54,7 +54,9 @@ impl KeyIndex {
     pub fn matching<'a>(&'a self, mut key: &[u8], mut each: impl FnMut(&'a BTreeSet<u64>)) {
         self.exact.get(key).into_iter().for_each(&mut each);
         // No prefix of the key is longer than what the key has in common with its predecessor.
-        while let Some((before, all)) = self.prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back() {
+        while let Some((before, all)) =
+            self.prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
+        {
             let common = before.iter().zip(key).take_while(|(left, right)| left == right).count();
             key = &key[..common];
             if common == before.len() {
@@ -76,7 +78,8 @@ mod tests {
         let filters = keys.map(|key| [KeyFilter::Exact(key.into()), KeyFilter::Prefix(key.into())]).concat();
         for chosen in (0..1u32 << filters.len()).step_by(7) {
             let mut index = KeyIndex::default();
-            let (kept, removed): (Vec<_>, Vec<_>) = (0..).zip(&filters).partition(|(id, _)| chosen >> id & 1 == 1);
+            let (kept, removed): (Vec<_>, Vec<_>) =
+                (0..).zip(&filters).partition(|(id, _)| chosen >> id & 1 == 1);
             (0..).zip(&filters).for_each(|(id, filter)| index.insert(filter, id));
             removed.iter().for_each(|(id, filter)| index.remove(filter, *id));
             assert_eq!(index.exact.len() + index.prefixes.len(), kept.len());

@@ -62,7 +62,11 @@ impl TailReaders {
     }
 }
 
-async fn read(consumer: ConsumerBuilder, joining: &mut mpsc::UnboundedReceiver<ToCore>, cores: &mut Vec<ToCore>) -> Result<()> {
+async fn read(
+    consumer: ConsumerBuilder,
+    joining: &mut mpsc::UnboundedReceiver<ToCore>,
+    cores: &mut Vec<ToCore>,
+) -> Result<()> {
     let gather = async { while joining.recv_many(cores, usize::MAX).await > 0 {} };
     let (mut consumer, mut ends) = tokio::select! {
         opened = consumer.open_at_ends() => opened?,

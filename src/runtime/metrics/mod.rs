@@ -9,8 +9,8 @@ pub(super) mod bucket;
 mod certificates;
 mod lag;
 mod peers;
-pub(super) mod queues;
 mod protocols;
+pub(super) mod queues;
 mod repair;
 mod replication;
 

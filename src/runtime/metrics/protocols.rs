@@ -18,10 +18,18 @@ pub(super) fn render(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
         out.sample(name, &[("shard", shard), ("protocol", &of.name), ("index", &of.index)], of.unsent_bytes);
     }
     let name = "highwater_protocol_events_total";
-    out.family(name, Kind::Counter, "Connections, traffic and reads of such a protocol, and what the program counts.");
+    out.family(
+        name,
+        Kind::Counter,
+        "Connections, traffic and reads of such a protocol, and what the program counts.",
+    );
     for (shard, of) in all() {
         for (event, count) in &of.events {
-            out.sample(name, &[("shard", shard), ("protocol", &of.name), ("index", &of.index), ("event", event)], count);
+            out.sample(
+                name,
+                &[("shard", shard), ("protocol", &of.name), ("index", &of.index), ("event", event)],
+                count,
+            );
         }
     }
 }

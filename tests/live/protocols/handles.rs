@@ -25,7 +25,8 @@ async fn round_trip(mut transaction: Transaction, mut group: Group, queue: Queue
 
 async fn use_all(session: Session) -> Result<()> {
     session.ensure_topic(Topic::new("new").partitions(1)).await?;
-    let (group, queue) = (session.group("members", "new")?.join()?, session.queue("workers", "new")?.open().await?);
+    let (group, queue) =
+        (session.group("members", "new")?.join()?, session.queue("workers", "new")?.open().await?);
     round_trip(session.transaction("writer").await?, group, queue).await?;
     session.trim("new", 0, 1).await?;
     session.delete_topic("new").await?;
@@ -72,7 +73,11 @@ async fn try_all(session: Session) -> Result<()> {
 
 #[test]
 fn handles_keep_to_the_acls_of_their_user() {
-    let served = Served::start("handle-acls", "security: {superusers: [admin], acl: {enabled: true, allow_if_no_acl: true}}", Script(try_all));
+    let served = Served::start(
+        "handle-acls",
+        "security: {superusers: [admin], acl: {enabled: true, allow_if_no_acl: true}}",
+        Script(try_all),
+    );
     let address = served.home.client.to_string();
     for resource in ["--topic secret", "--group secret", "--transactional-id secret", "--cluster"] {
         let words = format!("acl create --principal ann --operation all {resource} -b {address}");

@@ -26,7 +26,8 @@ fn a_session_that_waits_for_room_keeps_its_slow_client() {
     let client = served.connect();
     for number in 0..256 {
         if number < 20 {
-            let unsent = wait_for("a full socket", || Some(served.metric("unsent_bytes")).filter(|bytes| *bytes > 0));
+            let unsent =
+                wait_for("a full socket", || Some(served.metric("unsent_bytes")).filter(|bytes| *bytes > 0));
             assert!(unsent < 330 << 10, "{unsent}");
         }
         assert!(receive(&client).unwrap().starts_with(&format!("{number} ")));
@@ -102,7 +103,8 @@ fn rest(mut client: &TcpStream, sent: &str) -> String {
 
 #[test]
 fn frames_are_the_authors_and_each_limit_ends_its_connection() {
-    let limits = ProtocolLimits::default().frame_bytes(20_000).connections(1).linger(Duration::from_millis(20));
+    let limits =
+        ProtocolLimits::default().frame_bytes(20_000).connections(1).linger(Duration::from_millis(20));
     let served = Served::start("framing", "", Lines(limits));
     let mut client = served.connect();
     client.write_all(b"a\nb").unwrap();

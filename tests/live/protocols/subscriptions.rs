@@ -10,7 +10,8 @@ use super::{Script, Served, receive, send};
 /// Takes a prefix, and sends the keys of its records after one more frame.
 async fn follow(session: Session) -> Result<()> {
     let mut subscription = session.subscribe("t").await?;
-    subscription.set_filters([KeyFilter::Prefix(session.frame().await.into()), KeyFilter::Exact("end".into())]);
+    subscription
+        .set_filters([KeyFilter::Prefix(session.frame().await.into()), KeyFilter::Exact("end".into())]);
     session.send(b"subscribed");
     if session.frame().await == "from the start" {
         assert!(subscription.record_at(0, 0).await?.is_none() && subscription.record_at(2, 0).await.is_err());

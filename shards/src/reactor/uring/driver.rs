@@ -269,8 +269,9 @@ impl<M: Machine> Driver<M> {
                         let listener = u8::try_from(c.tag.slot).expect("a shard has few listeners");
                         let (is_raw, has_tls) =
                             (self.machine.is_raw(listener), self.machine.has_tls(listener));
-                        let at = Entrance { listener, is_raw, has_tls, duplex: self.machine.duplex(listener) };
-self.links.on_accepted(now, at, socket, peer);
+                        let at =
+                            Entrance { listener, is_raw, has_tls, duplex: self.machine.duplex(listener) };
+                        self.links.on_accepted(now, at, socket, peer);
                     }
                 }
                 Kind::Wake => self.post.on_wake_completion(&c),

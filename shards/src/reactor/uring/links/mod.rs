@@ -423,7 +423,10 @@ impl Links {
             let conn = self.slots[slot as usize].conn.as_ref().expect("a free slot has no deadline");
             let is_in_the_way = conn.reserved > 0 && self.intake.is_short();
             let usual = self.config.connection_idle;
-            let own = conn.duplex.and_then(|duplex| duplex.idle).filter(|own| conn.closing.is_none() || *own < usual);
+            let own = conn
+                .duplex
+                .and_then(|duplex| duplex.idle)
+                .filter(|own| conn.closing.is_none() || *own < usual);
             let idle_max = if is_in_the_way { STALL_MAX } else { own.unwrap_or(usual) };
             let deadline = conn.moved_at + idle_max;
             if deadline > now {
