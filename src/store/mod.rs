@@ -20,6 +20,8 @@
 //! | snapshots of an embedding application's state (`residents/*`) | 1 | 17d335f |
 //! | directory of an application's own Raft state machine (`raft::Store`) | 1 | 17d335f |
 //! | entries and snapshots of services, as records of their topics | 1 | 6df5d52 |
+//! | such entries from `TypedCalls` on, from feature level 12 on | 1 | bfb4333 |
+//! | such snapshots after one of these entries, or after an emit that is not plain | 2 | bfb4333 |
 //! | ledgers of queues, as records of their topics | 1 | ace6202 |
 //! | objects in the bucket (`src/tier/format.rs`) | 1 | 08dcbed |
 //! | labels in these objects, patches, heartbeats, and generations of manifests and offsets | 1 | bc547d3 |

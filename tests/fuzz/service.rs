@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater::service::{Archived, Message as _, Service, Step};
+use highwater::service::{Address, Archived, Emit, Message as _, Pushing, Service, Step};
 use highwater_services::caller::{Caller, Mode};
+use highwater_services::pushes::AddressChange;
 use highwater_services::replica::{Context, Done, Output, Place, Replica, Role};
 use highwater_services::service::Program;
 use highwater_services::snapshot::Shelf;
-use highwater_services::wire::{Items, Request, Response};
+use highwater_services::wire::{Items, PushPoll, Request, Response, ServiceDetails, TypeSizes};
 use highwater_shards::ids::{NodeId, Offset};
 use highwater_shards::mail::{Answer, Op, ReadOut};
 use highwater_shards::time::Instant;
@@ -29,8 +30,12 @@ const RESPONSE: u8 = 3;
 
 pub struct Called;
 
-/// Has timers and both kinds of output, and accepts any command.
+/// Has timers and all kinds of output, and accepts any command.
 struct Echo;
+
+impl Pushing for Echo {
+    type Push = u64;
+}
 
 impl Service for Echo {
     type Command = Vec<u8>;
@@ -39,6 +44,9 @@ impl Service for Echo {
 
     fn apply(&mut self, step: &mut Step<'_, Self>, command: &Archived<Vec<u8>>) -> u64 {
         step.emit("out", "key", &command[..]);
+        if step.push(Address::new(0, 1, 0), &step.offset()) {
+            step.emit_record("no name", Emit::tombstone("key").header("name", "value").partition(3));
+        }
         step.send(0, &Vec::new());
         step.schedule(step.offset(), 100 * command.len() as i64);
         step.offset()
@@ -84,7 +92,8 @@ impl Partition {
         let program = Arc::new(Program::new("echo", || Echo));
         let mut replica = Replica::new(&program, NodeId(1), 0, 1);
         replica.set_role(Role { leads: true, ..Role::default() });
-        let cx = Context { now: Instant::ZERO, wall_ms: 0, partitions_of: &|_| Some(2) };
+        let cx =
+            Context { now: Instant::ZERO, wall_ms: 0, partitions_of: &|name| (name == "out").then_some(2) };
         let (log, snapshots, watch, requests, responses, saved) = Default::default();
         Self { replica, cx, log, snapshots, watch, requests, responses, saved }
     }
@@ -140,6 +149,42 @@ impl Partition {
     }
 }
 
+/// Returns the log, snapshot, responses and requests of a short run. A typed client also has an address.
+fn files(is_typed: bool) -> [Vec<u8>; 4] {
+    let mut partition = Partition::new();
+    let [mut calls, mut queries] =
+        [Mode::Calls, Mode::Queries].map(|mode| Caller::new(mode, 1, Duration::MAX));
+    if is_typed {
+        calls = calls.typed(TypeSizes::of::<Echo>());
+        calls.push_with(
+            (&AddressChange::Open(Address::new(0, 1, 0)).encode(), true),
+            |()| true,
+            || (Instant::ZERO, ()),
+        );
+    }
+    partition.converse(&mut calls, 1);
+    partition.converse(&mut calls, 5);
+    partition.ask(Request::Snapshot.encode(&[]));
+    partition.converse(&mut calls, 2);
+    partition.converse(&mut queries, 3);
+    if is_typed {
+        partition.ask(Request::Poll(PushPoll { channel: 1, opened_at: 0, next: 1 }).encode(&[]));
+        partition.ask(Request::Release { is_retry: true }.encode(&[]));
+    }
+    partition.ask(Request::Describe.encode(&[]));
+    let entries = partition.log.batches.iter().filter_map(|batch| {
+        let record = records(batch).next()?;
+        Some([&[ENTRY, record.key?.len() as u8], record.key?, record.value.unwrap_or_default()].concat())
+    });
+    let requests = frames::join(partition.requests.iter().map(|request| [&[REQUEST], &request[..]].concat()));
+    [
+        [&frames::join(entries)[..], &requests].concat(),
+        [&frames::join([&partition.saved])[..], &requests].concat(),
+        frames::join(partition.responses.iter().map(|(_, response)| [&[RESPONSE], &response[..]].concat())),
+        requests,
+    ]
+}
+
 impl Target for Called {
     fn name(&self) -> &'static str {
         "service"
@@ -150,32 +195,14 @@ impl Target for Called {
     }
 
     fn generate(&self) -> Vec<(&'static str, Vec<u8>)> {
-        let mut partition = Partition::new();
-        let [mut calls, mut queries] =
-            [Mode::Calls, Mode::Queries].map(|mode| Caller::new(mode, 1, Duration::MAX));
-        partition.converse(&mut calls, 1);
-        partition.converse(&mut calls, 5);
-        partition.ask(Request::Snapshot.encode(&[]));
-        partition.converse(&mut calls, 2);
-        partition.converse(&mut queries, 3);
-        partition.ask(Request::Describe.encode(&[]));
-        let entries = partition.log.batches.iter().filter_map(|batch| {
-            let record = records(batch).next()?;
-            Some([&[ENTRY, record.key?.len() as u8], record.key?, record.value.unwrap_or_default()].concat())
-        });
-        let requests =
-            frames::join(partition.requests.iter().map(|request| [&[REQUEST], &request[..]].concat()));
-        vec![
-            ("log", [&frames::join(entries)[..], &requests].concat()),
-            ("snapshot", [&frames::join([&partition.saved])[..], &requests].concat()),
-            (
-                "responses",
-                frames::join(
-                    partition.responses.iter().map(|(_, response)| [&[RESPONSE], &response[..]].concat()),
-                ),
-            ),
-            ("requests", requests),
-        ]
+        let plain = ["log", "snapshot", "responses", "requests"].into_iter().zip(files(false));
+        plain
+            .chain(
+                ["typed-log", "typed-snapshot", "typed-responses", "typed-requests"]
+                    .into_iter()
+                    .zip(files(true)),
+            )
+            .collect()
     }
 
     fn hostile(&self, _: &mut Rng, bytes: &[u8]) -> Result<(), String> {
@@ -193,6 +220,7 @@ impl Target for Called {
                 }
                 [REQUEST, request @ ..] => partition.ask(Bytes::copy_from_slice(request)),
                 [RESPONSE, response @ ..] => {
+                    ServiceDetails::decode(&Response::decode(&Bytes::copy_from_slice(response)).1);
                     caller.push(&[], || (Instant::ZERO, ()));
                     let token = caller.poll_request().map_or(0, |(token, _)| token);
                     caller.on_response(

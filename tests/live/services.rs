@@ -1,6 +1,9 @@
 //! Replicated services and protocols on nodes inside of the test process, through the public API and the command line.
 //! `clients/services.py` has nodes as processes, under faults.
 
+mod faults;
+mod pushes;
+
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -202,6 +205,10 @@ impl Three {
     }
 
     fn launch<const VERSION: u32>(&self, at: usize) -> Engine {
+        self.launch_with(at, with_sums::<VERSION>)
+    }
+
+    fn launch_with(&self, at: usize, add_service: fn(Config) -> Serving) -> Engine {
         let more = format!(
             "security: {{cluster_secret: a secret of the live tests}}\n\
              cluster: {{mode: cluster, node_id: {}, cluster_addr: \"{}\", seeds: {:?}, raft: {{election_timeout_ms: 2000}}}}",
@@ -209,7 +216,7 @@ impl Three {
             self.peers[at],
             self.peers
         );
-        let serving = with_sums::<VERSION>(config(&self.homes[at], &more));
+        let serving = add_service(config(&self.homes[at], &more));
         Engine::launch(serving.protocol(([127, 0, 0, 1], 0).into(), || Gateway)).unwrap()
     }
 
@@ -372,9 +379,19 @@ fn calls_pass_the_logins_and_acls_of_the_node() {
     let remote = connect(secret).unwrap();
     assert_eq!(remote.service::<Sum<1>>("sums").unwrap_err().kind(), ErrorKind::Denied);
 
+    admin("acl create --principal ann --operation read --topic sums. --prefixed");
+    let own_password = home.root.join("ann");
+    std::fs::write(&own_password, secret).unwrap();
+    let as_ann = |words: &str| {
+        command(&home, &format!("{words} --user ann --password-file {}", own_password.display()))
+    };
+    assert!(!as_ann("topic list").unwrap().contains("sums"), "the service's ACLs cover its snapshots");
+    admin("acl create --principal ann --operation all --topic sums.snapshots --deny");
+
     admin("acl create --principal ann --operation read --topic sums");
     let sums = remote.service::<Sum<1>>("sums").unwrap();
     assert_eq!(sums.query(partition(0), &()).wait(), Ok(0));
+    assert!(wait_for("the list", || as_ann("service list").ok()).contains("sums"));
     assert!(add(&sums, 0, 1).unwrap_err().to_string().contains("no ACL allows"));
     let mut client = TcpStream::connect(engine.addresses().protocols[0]).unwrap();
     let lines = ["add 1", "login ann wrong", &format!("login ann {secret}"), "add 1", "measure four"];

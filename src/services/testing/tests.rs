@@ -9,7 +9,8 @@ use rkyv::{Archive, Archived, Serialize};
 
 use super::*;
 use crate::keys::partition;
-use crate::service::Step;
+use crate::pushes::{Address, PushChannels};
+use crate::service::{LookupFn, Pushing, Step};
 
 #[derive(Archive, Serialize)]
 enum Command {
@@ -361,4 +362,82 @@ fn an_evicted_client_goes_on_only_if_its_calls_cannot_have_been_applied() {
     run.settle().unwrap();
     assert!(run.answer(doubtful).unwrap().unwrap_err().contains("has ended this client's session"));
     assert_eq!(run.state(0).accounts[&0], (3, 3));
+}
+
+/// Counts its calls, pushes the count, and answers with it and so many bytes.
+#[derive(Default)]
+struct Bulky(u64);
+
+impl Pushing for Bulky {
+    type Push = u64;
+}
+
+impl Lookup for Bulky {
+    type Request = ();
+    type Response = u64;
+
+    fn look_up(&self, (): &()) -> u64 {
+        self.0
+    }
+}
+
+impl Service for Bulky {
+    type Command = (Address, u32);
+    type Query = u32;
+    type Answer = (u64, String);
+    const LOOKUP: Option<LookupFn<Self>> = Some(LookupFn::new());
+
+    fn apply(&mut self, step: &mut Step<'_, Self>, command: &Archived<(Address, u32)>) -> (u64, String) {
+        self.0 += 1;
+        step.push(command.0, &self.0);
+        self.query(&command.1)
+    }
+    fn closed(&mut self, _: &mut Step<'_, Self>, _: Address) {
+        self.0 += 1000;
+    }
+    fn query(&self, bytes: &Archived<u32>) -> (u64, String) {
+        (self.0, "x".repeat(bytes.to_native() as usize))
+    }
+    fn save(&self, _: u32, out: &mut dyn Write) -> io::Result<()> {
+        out.write_all(&self.0.to_le_bytes())
+    }
+    fn load(_: u32, saved: &mut dyn Read) -> io::Result<Self> {
+        let mut bytes = [0; 8];
+        saved.read_exact(&mut bytes).map(|()| Self(u64::from_le_bytes(bytes)))
+    }
+}
+
+#[test]
+fn calls_that_are_answered_in_parts_have_one_effect_and_push_in_order() {
+    for seed in 0..12 {
+        let mut run = Simulation::new(seed, 1, Bulky::default);
+        let (address, mut calls) = (run.open_address(0), Vec::new());
+        for _ in 0..200 {
+            let bytes = if run.random(8) == 0 { 512 << 10 } else { 0 };
+            calls.push(run.call(0, &(address, bytes)));
+            let pause = run.random(1000).saturating_sub(800);
+            run.run_for(Duration::from_millis(pause));
+        }
+        run.settle().unwrap();
+        assert!(calls.iter().map(|call| run.answer(*call).unwrap().unwrap().0).eq(1..=200), "seed {seed}");
+        assert!(run.pushed(address).into_iter().eq(1..=200), "seed {seed}");
+        run.close_address(address);
+        run.settle().unwrap();
+        let count = run.look_up(0, &());
+        run.settle().unwrap();
+        assert_eq!(run.response(count), Some(Ok(1200)), "seed {seed}");
+    }
+}
+
+#[test]
+fn the_channel_that_confirms_nothing_is_cut_off_and_no_other() {
+    let mut channels = PushChannels::default();
+    let [slow, quick] = [1, 2].map(|channel| Address::new(0, channel, 0));
+    [slow, quick].into_iter().for_each(|address| channels.open(address));
+    let message = vec![0; 1 << 20];
+    (0..63).for_each(|entry| _ = channels.push(entry, slow, &message));
+    assert!(channels.is_open(slow));
+    channels.push(63, quick, &message);
+    assert_eq!(Vec::from_iter(&channels.dead), [&slow]);
+    assert!(channels.is_open(quick) && channels.is_consistent());
 }

@@ -70,6 +70,9 @@ counts! {
     /// Replicas that moved to another shard of their node.
     handoffs,
     service_answers,
+    service_pushes,
+    service_upgrades,
+    service_refusals,
     snapshots_loaded,
     jobs_delivered,
     dead_letters,

@@ -212,6 +212,15 @@ impl Env {
         self.net.borrow().node(node).up
     }
 
+    /// Kills a node once the cluster is whole, and keeps it down.
+    pub async fn take_down(&self, node: usize) {
+        self.intervene(Intervention::TakeDown(node));
+        // The world reports a cluster that never becomes whole.
+        while !self.net.borrow().node(node).is_kept_down {
+            self.rest(10..20).await;
+        }
+    }
+
     pub async fn commit(&self, commands: Vec<Command>) {
         self.tell(|| format!("an operator commits {commands:?}"));
         self.effects.borrow_mut().push(Effect::Commit(commands));

@@ -44,13 +44,11 @@ pub fn hosts(apps: &Rc<Workloads>, node: usize, standing: Standing) -> Vec<Boxed
     let mail = RefCell::new((0..shards).map(|_| VecDeque::new()).collect());
     let shared =
         Rc::new(HostNode { apps: Rc::clone(apps), node, standing, date_ms, clock: Cell::default(), mail });
+    let program = Arc::new(apps.services.program(node));
     let host = |shard| {
         let driver = Box::new(SimDriver(Rc::clone(&shared), shard));
         let mut host = ShardHost::new(node_id(node), shard, driver, apps.queues.bytes_max);
-        host.add(Box::new(Services::new(BTreeMap::from([(
-            services::SERVICE.into(),
-            Arc::new(services::program()),
-        )]))));
+        host.add(Box::new(Services::new(BTreeMap::from([(services::SERVICE.into(), Arc::clone(&program))]))));
         host.add(Box::new(Queues::new(apps.queues.limits)));
         Box::new(Watched(host, Rc::clone(&shared))) as BoxedHost<SimFront>
     };
@@ -77,7 +75,7 @@ impl HostNode {
                 .for_each(|shard| self.post(ShardId(shard), HostMail::JobProgress(partition)));
         };
         let snapshots = env.partitions(&topic)[partition.index.0 as usize];
-        env.rest(0..50).await;
+        self.apps.services.delay_job(self.node).await;
         match work {
             SnapshotWork::Save { save, .. } => {
                 let (is_stored, mut bytes) = (save.is_stored, Vec::new());
@@ -179,7 +177,9 @@ impl Driver for SimDriver {
 
     fn wall_ms(&self) -> i64 {
         let Standing { born, uptime, .. } = self.0.standing;
-        self.0.date_ms + clocks::wall_ms(born + self.now().since(Instant::ZERO + uptime))
+        self.0.date_ms
+            + self.0.apps.services.jump_ms(self.0.node)
+            + clocks::wall_ms(born + self.now().since(Instant::ZERO + uptime))
     }
 
     fn ports(&self) -> &[u16] {

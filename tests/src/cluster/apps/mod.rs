@@ -76,7 +76,7 @@ impl Workloads {
         }
         if on.minority_down {
             let node = env.any_node();
-            operator::take_down(env, node).await;
+            env.take_down(node).await;
             env.load_until.set(env.now() + 2 * env.config.session + 500 * MS);
             self.load().await;
             env.intervene(Intervention::BringBack { node, has_new_disk: false });

@@ -119,7 +119,7 @@ pub async fn change_membership(env: &Rc<Env>) {
         env.eventually(async || change_node(env, id, NodeChange::Drain).await).await;
         env.eventually(async || evacuate(env, id).await).await;
     }
-    take_down(env, node).await;
+    env.take_down(node).await;
     env.eventually(async || {
         if is_removal {
             evacuate(env, id).await?;
@@ -145,15 +145,6 @@ pub async fn change_membership(env: &Rc<Env>) {
         env.image().is_active(id).then_some(()).ok_or(format!("node {id} does not join"))
     })
     .await;
-}
-
-/// Kills a node once the cluster is whole, and keeps it down.
-pub async fn take_down(env: &Env, node: usize) {
-    env.intervene(Intervention::TakeDown(node));
-    // The world reports a cluster that never becomes whole.
-    while !env.net.borrow().node(node).is_kept_down {
-        env.rest(10..20).await;
-    }
 }
 
 async fn change_node(env: &Env, node: NodeId, change: NodeChange) -> Result<(), String> {

@@ -1,6 +1,8 @@
 //! Clients of a replicated service. They check that each call, timer, message and emitted record has one effect, that
 //! queries are linearizable, and that a log is trimmed only behind a stored snapshot.
 
+mod drills;
+mod receivers;
 mod relay;
 
 use std::cell::{Cell, RefCell};
@@ -10,19 +12,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
 use futures_util::stream::FuturesUnordered;
 use highwater::metadata::services::snapshots_of;
-use highwater::service::{Message as _, Reply as _};
+use highwater::service::{Address, Message as _, Reply as _};
 use highwater_services::caller::{Caller, Mode};
-use highwater_services::service::Program;
-use highwater_services::wire::{Items, Request, Response, Stage};
+use highwater_services::pushes::AddressChange;
+use highwater_services::wire::{Items, Request, Response, ServiceDetails, Stage, TypeSizes};
 use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::{Answer, Op};
+use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
 
 pub use self::relay::OUTPUT;
-use self::relay::{Command, Relay, STEPS};
+use self::relay::{BATCH_BYTES_MAX, Command, REFUSED_EVERY, Relay, STEPS};
 use super::env::{Env, MS};
 use crate::checkers::batches::{number, records};
 use crate::net::index_of;
@@ -30,13 +33,15 @@ use crate::net::index_of;
 pub const SERVICE: &str = "relay";
 const NAME: &str = "services";
 
-pub fn program() -> Program {
-    Program::new(SERVICE, Relay::default)
-}
-
 pub struct ServiceLoad {
     env: Rc<Env>,
     calls: Cell<u64>,
+    addresses: Cell<u64>,
+    /// The nodes with the new program, once the upgrade has begun.
+    upgraded: RefCell<Option<BTreeSet<usize>>>,
+    /// The node whose snapshot jobs stand still, and the one whose clock is far ahead.
+    held_node: Cell<Option<usize>>,
+    jumped_node: Cell<Option<usize>>,
     /// The marks of the snapshots that were stored.
     stored: RefCell<BTreeSet<(PartitionId, u64)>>,
 }
@@ -47,11 +52,27 @@ struct Client {
     partition: PartitionId,
     made: Cell<u64>,
     answered: Cell<u64>,
+    calls_max: u64,
+    is_done: Cell<bool>,
+    born: Instant,
+    address: Option<Address>,
+    /// What it sends in place of calls, and the offset that this has got.
+    change: Cell<Option<AddressChange>>,
+    changed_at: Cell<u64>,
+}
+
+impl Client {
+    fn new(env: &Env, partition: PartitionId, calls_max: u64) -> Self {
+        let (made, answered, is_done, address, change, changed_at) = Default::default();
+        let (id, born) = (env.executor.number(), env.now());
+        Self { id, partition, made, answered, calls_max, is_done, born, address, change, changed_at }
+    }
 }
 
 impl ServiceLoad {
     pub fn new(env: &Rc<Env>) -> Self {
-        Self { env: Rc::clone(env), calls: Cell::new(0), stored: RefCell::default() }
+        let (calls, addresses, upgraded, held_node, jumped_node, stored) = Default::default();
+        Self { env: Rc::clone(env), calls, addresses, upgraded, held_node, jumped_node, stored }
     }
 
     pub async fn create(&self) {
@@ -60,7 +81,7 @@ impl ServiceLoad {
             (1 + env.below(2), ("highwater.commit", env.pick(&["quorum", "quorum", "isr"])));
         env.create(&snapshots_of(SERVICE), partitions, &[("highwater.service", "snapshots"), commit]).await;
         env.create(SERVICE, partitions, &[("highwater.service", "log"), commit]).await;
-        env.create(OUTPUT, 1, &[]).await;
+        env.create(OUTPUT, 1, &[("max.message.bytes", &BATCH_BYTES_MAX.to_string())]).await;
     }
 
     pub fn on_stored(&self, partition: PartitionId, mark: u64) {
@@ -79,11 +100,11 @@ impl ServiceLoad {
     /// Makes calls while there is load, and returns when all that follows from them has happened.
     pub async fn run(&self) {
         let client = async |partition| {
-            let client =
-                Client { id: self.env.executor.number(), partition, made: 0.into(), answered: 0.into() };
-            join(self.converse(&client, Mode::Calls), self.converse(&client, Mode::Queries)).await;
+            let client = Client::new(&self.env, partition, u64::MAX);
+            let [calls, queries] = [Mode::Calls, Mode::Queries].map(|mode| self.converse(&client, mode));
+            join3(calls, queries, self.subscribe(partition)).await;
         };
-        join_all(self.env.partitions(SERVICE).into_iter().map(client)).await;
+        join(join_all(self.env.partitions(SERVICE).into_iter().map(client)), self.disturb()).await;
         self.env.eventually(async || self.check_output().await).await;
     }
 
@@ -94,6 +115,10 @@ impl ServiceLoad {
         }
     }
 
+    async fn ask_leader(&self, partition: PartitionId, request: Request) -> (Response, Bytes) {
+        self.ask((self.env.leader(partition).unwrap_or(0), partition), request.encode(&[])).await
+    }
+
     /// Returns a command or query, and the lowest answer that it may get.
     fn next_item(&self, client: &Client, mode: Mode) -> (AlignedVec, u64) {
         let mut item = AlignedVec::new();
@@ -102,7 +127,13 @@ impl ServiceLoad {
             return (item, client.answered.get());
         }
         let id = self.calls.replace(self.calls.get() + 1);
-        Command::Call { client: client.id, id, delay_ms: self.env.below(500) as i64 }.encode(&mut item);
+        Command::Call {
+            client: client.id,
+            id,
+            delay_ms: self.env.below(500) as i64,
+            address: client.address,
+        }
+        .encode(&mut item);
         client.made.set(client.made.get() + 1);
         (item, client.made.get())
     }
@@ -112,10 +143,19 @@ impl ServiceLoad {
         let mut caller = Caller::new(mode, env.below(u64::MAX), Duration::from_secs(3600));
         let (mut expected, mut in_flight) = (VecDeque::new(), FuturesUnordered::new());
         let (mut node, mut next, mut since, mut obstacle) = (0, env.now(), env.now(), String::new());
-        while env.is_loading() || !caller.is_idle() {
+        let change = client.change.take();
+        // The others stand for clients of older releases.
+        if change.is_some() || env.chance(700) {
+            caller = caller.typed(TypeSizes::of::<Relay<1>>());
+        }
+        if let Some(change) = change {
+            caller.push_with((&change.encode(), true), |()| true, || (env.now(), ()));
+        }
+        let has_more = || env.is_loading() && client.made.get() < client.calls_max;
+        while has_more() || !caller.is_idle() {
             if env.now() >= next {
                 next = env.now() + if env.chance(300) { MS / 10 } else { env.pace(30) };
-                if env.is_loading() {
+                if has_more() {
                     let (item, least) = self.next_item(client, mode);
                     caller.push(&item, || (env.now(), ()));
                     expected.push_back(least);
@@ -139,7 +179,10 @@ impl ServiceLoad {
                 env.check(answers.is_ok(), NAME, || format!("{partition}: {answers:?}"));
                 for answer in Items(&answers.unwrap_or_default()) {
                     let answer = answer.ok().and_then(|bytes| u64::decode(bytes, &mut AlignedVec::new()));
-                    self.check_answer(client, mode, answer, expected.pop_front());
+                    match change.and(answer) {
+                        Some(offset) => client.changed_at.set(offset),
+                        None => self.check_answer(client, mode, answer, expected.pop_front()),
+                    }
                 }
             }
             env.check_progress(&mut since, || format!("{mode:?} to {partition} get no answer: {obstacle}"));
@@ -161,7 +204,7 @@ impl ServiceLoad {
             let step = (record.key.map(String::from_utf8_lossy), number(&record));
             self.env.check(seen.insert(step.clone()), NAME, || format!("{step:?} is emitted twice"));
         }
-        let due = STEPS.len() * self.calls.get() as usize;
+        let due = STEPS.len() * self.calls.get() as usize + self.addresses.get() as usize;
         if seen.len() == due {
             return Ok(());
         }
@@ -189,8 +232,31 @@ impl ServiceLoad {
         Ok(())
     }
 
+    async fn check_refused(&self) -> Result<(), String> {
+        let (mut refused, due) = (0, self.calls.get().div_ceil(REFUSED_EVERY));
+        for partition in self.env.partitions(SERVICE) {
+            let (_, details) = self.ask_leader(partition, Request::Describe).await;
+            refused += ServiceDetails::decode(&details).refused_records;
+        }
+        self.env.counts().service_refusals = refused;
+        (refused == due)
+            .then_some(())
+            .ok_or_else(|| format!("{refused} records are set aside, and not {due}"))
+    }
+
     /// Checks that every replica has the whole state, and has found no other replica's to differ.
     pub async fn audit(&self) {
+        self.finish_upgrade().await;
+        self.env.eventually(async || self.check_refused().await).await;
+        for partition in self.env.partitions(SERVICE) {
+            let discard =
+                async || match self.ask_leader(partition, Request::Release { is_retry: false }).await.0 {
+                    Response::Marked(_) => Ok(()),
+                    other => Err(format!("{partition} does not discard its refused records: {other:?}")),
+                };
+            self.env.eventually(discard).await;
+        }
+        self.elect_unready().await;
         self.env.eventually(async || self.check_replicas().await).await;
     }
 }

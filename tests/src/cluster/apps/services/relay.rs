@@ -1,15 +1,25 @@
-//! A service in which each call sets a timer and each timer sends a message. All three emit a record.
+//! A service in which each call sets a timer and each timer sends a message. All three emit a record, and so does a
+//! closed address.
 //!
 //! It asserts what a service may rely on. A failed assertion stops the partition, which its clients report.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
+use std::time::Duration;
 
-use highwater::service::{Archived, Service, Step, partition};
+use highwater::service::{Address, Archived, Emit, Pushing, Service, Step, partition};
 
 pub const OUTPUT: &str = "steps";
 /// The keys of the records that each call leads to. Their value is the call's id.
 pub const STEPS: [&str; 3] = ["call", "timer", "message"];
+/// The topic's `max.message.bytes`. One in so many calls emits a record that is larger.
+pub const BATCH_BYTES_MAX: usize = 400;
+pub const REFUSED_EVERY: u64 = 16;
+
+/// Returns what a client's call of this number pushes. Equal neighbours may share their message.
+pub fn pushes_of(call: u64) -> [u64; 3] {
+    [0, call, 0]
+}
 
 #[derive(rkyv::Archive, rkyv::Serialize)]
 pub enum Command {
@@ -18,6 +28,7 @@ pub enum Command {
         client: u64,
         id: u64,
         delay_ms: i64,
+        address: Option<Address>,
     },
     Message {
         id: u64,
@@ -27,7 +38,7 @@ pub enum Command {
 }
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
-pub struct Relay {
+pub struct Relay<const VERSION: u32> {
     calls: BTreeMap<u64, u64>,
     timers: BTreeMap<u64, i64>,
     sent: u64,
@@ -35,29 +46,42 @@ pub struct Relay {
     time_ms: i64,
 }
 
-impl Relay {
+impl<const VERSION: u32> Relay<VERSION> {
     fn note(&mut self, step: &mut Step<'_, Self>, kind: &str, id: u64) {
         assert!(std::mem::replace(&mut self.time_ms, step.time_ms()) <= step.time_ms(), "time has gone back");
         step.emit(OUTPUT, kind, id.to_be_bytes());
     }
 }
 
-impl Service for Relay {
+impl<const VERSION: u32> Pushing for Relay<VERSION> {
+    type Push = u64;
+}
+
+impl<const VERSION: u32> Service for Relay<VERSION> {
     type Command = Command;
     /// Asks for the number of a client's calls.
     type Query = u64;
     type Answer = u64;
 
     const SNAPSHOT_BYTES: u64 = 4 << 10;
+    const VERSION: u32 = VERSION;
+    const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
     fn apply(&mut self, step: &mut Step<'_, Self>, command: &Archived<Command>) -> u64 {
         match *command {
-            ArchivedCommand::Call { client, id, delay_ms } => {
+            ArchivedCommand::Call { client, id, delay_ms, ref address } => {
                 self.note(step, STEPS[0], id.into());
                 let at_ms = step.time_ms() + delay_ms;
                 self.timers.insert(id.into(), at_ms);
                 step.schedule(id.into(), at_ms);
-                *self.calls.entry(client.into()).and_modify(|calls| *calls += 1).or_insert(1)
+                if id % REFUSED_EVERY == 0 {
+                    step.emit(OUTPUT, STEPS[0], [0; BATCH_BYTES_MAX]);
+                }
+                let calls = *self.calls.entry(client.into()).and_modify(|calls| *calls += 1).or_insert(1);
+                for to in address.iter() {
+                    pushes_of(calls).iter().for_each(|push| _ = step.push(*to, push));
+                }
+                calls
             }
             ArchivedCommand::Message { id, source, number } => {
                 self.note(step, STEPS[2], id.into());
@@ -75,6 +99,11 @@ impl Service for Relay {
         self.sent += 1;
         let message = Command::Message { id, source: step.partition(), number: self.sent };
         step.send(partition(id as u32 % step.partitions()), &message);
+    }
+
+    fn closed(&mut self, step: &mut Step<'_, Self>, address: Address) {
+        assert!(!step.is_open(address), "a closed address is open");
+        step.emit_record(OUTPUT, Emit::new(&[0; 8]).key(&format!("{address:?}")).header("closed", ""));
     }
 
     fn query(&self, client: &Archived<u64>) -> u64 {
