@@ -1,6 +1,6 @@
 //! The handles in a process without a node. They work on metadata that is asked of the cluster's Kafka port.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,6 +82,7 @@ impl RemoteBuilder {
             line: None,
             images,
             topics: BTreeSet::new(),
+            missing: BTreeMap::new(),
         };
         io.spawn(lookout.run(asked, stale));
         site.far.iter().try_for_each(|far| far.look_up(None))?;
@@ -147,6 +148,8 @@ struct Lookout {
     line: Option<Line>,
     images: watch::Sender<Arc<Image>>,
     topics: BTreeSet<String>,
+    /// Since when, and in how many responses in a row, a topic of the image has been unknown.
+    missing: BTreeMap<Arc<str>, (tokio::time::Instant, usize)>,
 }
 
 impl Lookout {
@@ -157,7 +160,7 @@ impl Lookout {
                 is_due = tokio::time::timeout(REFRESH_EVERY, stale.notified()) => {
                     // A node that is cut off from the others keeps naming the old leaders.
                     let has_changed = self.refresh(ASK_MAX).await.is_ok_and(|(has_changed, _)| has_changed);
-                    if is_due.is_ok() && !has_changed {
+                    if (is_due.is_ok() && !has_changed) || !self.missing.is_empty() {
                         self.turn();
                     }
                     tokio::time::sleep(REFRESH_PAUSE).await;
@@ -193,6 +196,26 @@ impl Lookout {
         outcome
     }
 
+    /// One node may be behind, so a topic counts as deleted only when all that answer have not known it for a while.
+    fn forget_deleted(&mut self, image: &mut Image, response: &MetadataResponse) {
+        const MISSING_MAX: Duration = Duration::from_secs(3);
+        let earlier = std::mem::take(&mut self.missing);
+        let is_unknown =
+            |code| code == ErrorCode::UnknownTopicOrPartition.wire() && response.controller_id >= 0;
+        for told in response.topics.iter().filter(|told| is_unknown(told.error_code)) {
+            let Some(topic) = told.name.as_ref().and_then(|name| image.topic(name)).cloned() else {
+                continue;
+            };
+            let (since, count) =
+                earlier.get(&topic.name).copied().unwrap_or((tokio::time::Instant::now(), 0));
+            if count >= self.addresses.len() && since.elapsed() > MISSING_MAX {
+                image.remove_topic(topic.id);
+            } else {
+                self.missing.insert(Arc::clone(&topic.name), (since, count + 1));
+            }
+        }
+    }
+
     /// Returns whether a leader has changed, and the response.
     async fn refresh(&mut self, timeout: Duration) -> Result<(bool, MetadataResponse)> {
         let asked = |name: &String| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() };
@@ -202,6 +225,7 @@ impl Lookout {
         let response = line.call(WITH_IDS..=i16::MAX, timeout, request).await.map_err(|why| why.failure)?;
         let mut image = Image::clone(&self.images.borrow());
         let has_changed = adopt(&mut image, &response);
+        self.forget_deleted(&mut image, &response);
         for address in image.nodes.values().map(|node| crate::control::forming::show(&node.client)) {
             if !self.addresses.contains(&address) {
                 self.addresses.push(address);
@@ -221,7 +245,7 @@ fn adopt(image: &mut Image, response: &MetadataResponse) -> bool {
         image.nodes.insert(id, Arc::new(NodeInfo { id, client, ..NodeInfo::default() }));
     }
     let mut has_changed = false;
-    // A node that has just started knows no topic, so one that is missing is not taken for deleted.
+    // A node that has just started knows no topic, so one that is missing stays for now.
     for told in response.topics.iter().filter(|told| told.error_code == 0 && !told.partitions.is_empty()) {
         let Some(name) = told.name.clone() else { continue };
         let old = image.topic(&name).map(|old| old.id).and_then(|id| image.remove_topic(id));

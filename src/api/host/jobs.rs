@@ -1,4 +1,4 @@
-//! The threads of snapshot jobs. Each runs at the lowest priority, unless callers may be waiting for it.
+//! The threads of snapshot jobs. One that has given its replica's state back goes on at the lowest priority.
 
 #![expect(clippy::disallowed_methods, reason = "driver: threads that wait for logs")]
 
@@ -57,17 +57,36 @@ pub(super) fn run(hosts: &Hosts, SnapshotJob { work, partition, topic, results, 
     }
 }
 
-fn save(save: Save, is_urgent: bool, folder: &Path, mut log: SnapshotLog<'_>, report: impl Fn(Done)) {
-    if !is_urgent {
-        // The snapshot is taken all the same.
-        let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), 19);
+/// Lets other threads run after each piece, unless callers wait for the state.
+struct YieldingWriter<W> {
+    out: W,
+    is_urgent: bool,
+}
+
+impl<W: io::Write> io::Write for YieldingWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if !self.is_urgent {
+            std::thread::yield_now();
+        }
+        self.out.write(bytes)
     }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
+fn save(save: Save, is_urgent: bool, folder: &Path, mut log: SnapshotLog<'_>, report: impl Fn(Done)) {
     let file = save.is_stored.then(|| temporary_file(folder));
     let (state, saved) = match &file {
-        Some(Ok(file)) => save.write(&mut &*file),
-        _ => save.write(&mut io::sink()),
+        Some(Ok(file)) => save.write(&mut YieldingWriter { out: file, is_urgent }),
+        _ => save.write(&mut YieldingWriter { out: io::sink(), is_urgent }),
     };
     report(Done::Returned(state));
+    // Not earlier: the replica may be elected and need its state, and only root could raise the priority again.
+    if !is_urgent {
+        let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), 19);
+    }
     let stored = saved.and_then(|saved| match file {
         Some(file) => {
             let mut file = file?;

@@ -38,6 +38,13 @@ impl<C> Replica<C> {
         }
         let timer = if self.role.leads && self.is_current { self.lead(cx) } else { None };
         let others = [timer, self.serve_polls(cx), self.seek_successor(cx)];
+        while let Some((caller, response)) = self.polls.responses.pop() {
+            self.respond(caller, &response);
+        }
+        // A duty that has failed and is not begun again has become needless.
+        if !self.obstacles.is_empty() {
+            self.obstacles.retain(|duty, _| duty.as_ref().is_none_or(|duty| self.duties.contains_key(duty)));
+        }
         self.duties.values().map(|busy| busy.until).chain(others.into_iter().flatten()).min()
     }
 
@@ -65,9 +72,6 @@ impl<C> Replica<C> {
         }
         if let Some(entry) = swept.flatten().filter(|_| self.is_free(&Duty::Channels)) {
             self.end_with(cx, Duty::Channels, entry);
-        }
-        while let Some((caller, response)) = self.polls.responses.pop() {
-            self.respond(caller, &response);
         }
         due
     }
@@ -268,8 +272,7 @@ impl<C> Replica<C> {
             Duty::Upgrade => format!("go on to version {}", self.program.version),
             _ => "append to its log".into(),
         };
-        // Confirmations and a first entry may become needless, which would leave their obstacle standing.
-        if !matches!(duty, Duty::Report | Duty::Channels) && self.status.version > 0 {
+        if duty != Duty::Report {
             self.obstacles.insert(Some(duty.clone()), format!("{self} cannot {what} yet: {why}"));
         }
         self.duties.insert(duty, Busy::new(cx.now + time, Vec::new()));

@@ -28,12 +28,7 @@ impl<C> Replica<C> {
     /// Logs the first entry, which sets the first version, or goes on to this program's version.
     pub(super) fn choose_version(&mut self, cx: Context<'_>) {
         let (version, own) = (self.status.version, self.program.version);
-        if version >= own {
-            // An operator's order may have ended the wait.
-            self.obstacles.remove(&Some(Duty::Upgrade));
-            return;
-        }
-        if !self.is_free(&Duty::Upgrade) || (version > 0 && !self.program.upgrades_itself) {
+        if version >= own || !self.is_free(&Duty::Upgrade) || (version > 0 && !self.program.upgrades_itself) {
             return;
         }
         if version == 0 {
