@@ -100,14 +100,14 @@ fn replied(answer: &Answer) -> (wire::Reply, Bytes) {
     }
 }
 
-/// Whether a client's call holds no more memory, and for no longer, than a share fetch could.
+/// Whether a client's call keeps to the limits of size and time that a remote worker has.
 fn is_bounded(call: &Call<'_>) -> bool {
     const TAKE_BYTES_MAX: u32 = 8 << 20;
     const WATCH_MS_MAX: u32 = 5000;
     match call.verb {
         Verb::Take(want) => want.bytes <= TAKE_BYTES_MAX,
         Verb::Watch(ms) => ms <= WATCH_MS_MAX,
-        _ => true,
+        Verb::Settle(_) | Verb::Leave | Verb::Describe | Verb::Revive(_) => true,
     }
 }
 

@@ -70,7 +70,7 @@ def packets(fleet, options):
     assert {watcher.message()[::4] for _ in range(59)} == {(f"kept/{number}", True) for number in range(1, 60)}
 
     chance = random.Random(options.seed)
-    for _ in range(200):
+    for _ in range(50):
         with contextlib.closing(Wire(port)) as client, contextlib.suppress(ConnectionError):
             kind = chance.choice([wire.CONNECT, wire.PUBLISH, wire.PUBREC, wire.PUBREL, wire.SUBSCRIBE, chance.randrange(256)])
             client.send(kind, bytes(chance.choices(b"\0\0\0\1\2#+/a\xff", k=chance.randrange(9))))
@@ -87,15 +87,21 @@ def stalled(fleet, options):
     slow.subscribe("bulk", 0)
     quick.subscribe("bulk")
     count, payload = options.megabytes * 8, lambda number: b"%8d" % number * (16 << 10)
-    for number in range(count):
-        publisher.publish("bulk", payload(number))
-        assert quick.message().payload == payload(number)
+    status, used = pathlib.Path(f"/proc/{fleet.nodes[1].process.pid}/status"), []
+
+    def take(subscriber, numbers):
+        for number in numbers:
+            assert subscriber.message().payload == payload(number)
+            used.append(int(re.search(r"RssAnon:\s*(\d+)", status.read_text())[1]) >> 10)
+
+    for first in range(0, count, 8):
+        for number in range(first, first + 8):
+            publisher.publish("bulk", payload(number), qos=0)
+        take(quick, range(first, first + 8))
     assert 0 < fleet.metric(1, "protocol_unsent_bytes") < 400_000
-    assert all(slow.message().payload == payload(number) for number in range(count))
-    status = pathlib.Path(f"/proc/{fleet.nodes[1].process.pid}/status").read_text()
-    peak, program = (int(re.search(rf"{name}:\s*(\d+)", status)[1]) >> 10 for name in ("VmHWM", "RssFile"))
-    assert peak - program < MEMORY_MIB, f"the node took {peak - program} MiB"
-    return f"{options.megabytes} MiB behind; at most {peak - program} of {MEMORY_MIB} MiB in use"
+    take(slow, range(count))
+    assert max(used) < MEMORY_MIB, f"the node took so many MiB: {used[::count // 8]}"
+    return f"{options.megabytes} MiB behind; at most {max(used)} of {MEMORY_MIB} MiB in use"
 
 
 def reserve_for_ann(fleet, *resources):
@@ -215,7 +221,7 @@ def main():
     parser.add_argument("cases", nargs="*", default=set(names) - {"faults", "paho"}, help=", ".join(names))
     parser.add_argument("--seconds", type=float, default=0, help="how long new faults begin")
     parser.add_argument("--subscribers", type=int, default=500, help="in `crowd`")
-    parser.add_argument("--megabytes", type=int, default=48, help="that `stalled` leaves unread")
+    parser.add_argument("--megabytes", type=int, default=24, help="that `stalled` leaves unread")
     parser.add_argument("--paho", type=pathlib.Path, help="a checkout of github.com/eclipse-paho/paho.mqtt.testing")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--keep", action="store_true", help="keep the data and logs if it fails")

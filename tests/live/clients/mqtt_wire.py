@@ -26,7 +26,8 @@ class Brokers(Fleet):
     def settle(self):
         self.command("service", "describe", "mqtt-sessions")
         self.command("topic", "describe", "mqtt")
-        super().settle()
+        if len(self.nodes) > 1:
+            super().settle()
 
 
 def text(value):
