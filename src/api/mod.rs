@@ -36,6 +36,7 @@ mod protocol;
 mod queue;
 mod record;
 mod remote;
+mod remote_changes;
 mod resident;
 mod rights;
 mod roads;
@@ -45,6 +46,7 @@ mod site;
 mod store;
 mod subscription;
 mod topic;
+mod topic_changes;
 mod transaction;
 
 use std::collections::BTreeMap;
@@ -261,17 +263,17 @@ impl Engine {
 
     /// Creates a topic, and waits until each of its partitions has a leader.
     pub fn create_topic(&self, topic: Topic) -> Pending<()> {
-        topic::create(&self.site, topic)
+        topic_changes::create(&self.site, topic)
     }
 
     /// Deletes a topic with its records.
     pub fn delete_topic(&self, name: &str) -> Pending<()> {
-        topic::delete(&self.site, name)
+        topic_changes::delete(&self.site, name)
     }
 
     /// Deletes the records of a partition before the offset `before`.
     pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
-        topic::trim(&self.site, topic, partition, before)
+        topic_changes::trim(&self.site, topic, partition, before)
     }
 
     /// Returns the node that leads a partition, as far as this node knows.
@@ -303,7 +305,7 @@ impl Engine {
 
     /// Creates a topic like [`Engine::create_topic`], unless it exists. An existing topic keeps its settings.
     pub fn ensure_topic(&self, topic: Topic) -> Pending<()> {
-        topic::ensure(&self.site, topic)
+        topic_changes::ensure(&self.site, topic)
     }
 
     /// Returns a builder for a [`Producer`] that writes to `topic`.

@@ -402,7 +402,7 @@ impl OnCores {
         for topic in &self.topics {
             let topic = service::replicated(topic.clone(), &config.cluster);
             let (mut ready, create) =
-                (node.ready.clone(), super::topic::create_declared(Arc::clone(site), topic));
+                (node.ready.clone(), super::topic_changes::create_declared(Arc::clone(site), topic));
             site.spawn(async move {
                 if ready.wait_for(|ready| *ready).await.is_ok() {
                     create.await;

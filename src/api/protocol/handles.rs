@@ -10,7 +10,7 @@ use crate::api::roads::run_once;
 use crate::api::service::{Key, Service, ServiceHandle};
 use crate::api::{
     Calls, ConsumerBuilder, Events, GroupBuilder, ProducerBuilder, QueueBuilder, Resident, Store,
-    Subscription, Topic, Transaction, topic,
+    Subscription, Topic, Transaction, topic_changes,
 };
 use crate::handle::{Error, ErrorKind, Pending, Result};
 use crate::kafka::security::{Operation, Resource};
@@ -132,24 +132,25 @@ impl Session {
     /// Like [`Engine::create_topic`](crate::Engine::create_topic). It needs `create`.
     pub fn create_topic(&self, topic: Topic) -> Pending<()> {
         self.refusal(Operation::Create, &topic.0.name)
-            .unwrap_or_else(|| topic::create(&self.shared.site, topic))
+            .unwrap_or_else(|| topic_changes::create(&self.shared.site, topic))
     }
 
     /// Like [`Engine::ensure_topic`](crate::Engine::ensure_topic). It needs `create`.
     pub fn ensure_topic(&self, topic: Topic) -> Pending<()> {
         self.refusal(Operation::Create, &topic.0.name)
-            .unwrap_or_else(|| topic::ensure(&self.shared.site, topic))
+            .unwrap_or_else(|| topic_changes::ensure(&self.shared.site, topic))
     }
 
     /// Like [`Engine::delete_topic`](crate::Engine::delete_topic). It needs `delete`.
     pub fn delete_topic(&self, name: &str) -> Pending<()> {
-        self.refusal(Operation::Delete, name).unwrap_or_else(|| topic::delete(&self.shared.site, name))
+        self.refusal(Operation::Delete, name)
+            .unwrap_or_else(|| topic_changes::delete(&self.shared.site, name))
     }
 
     /// Like [`Engine::trim`](crate::Engine::trim). It needs `delete`.
     pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
         match self.authorize(Operation::Delete, topic) {
-            Ok(()) => topic::trim(&self.shared.site, topic, partition, before),
+            Ok(()) => topic_changes::trim(&self.shared.site, topic, partition, before),
             Err(error) => Pending::ready(Err(error)),
         }
     }

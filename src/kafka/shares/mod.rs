@@ -107,7 +107,7 @@ fn is_bounded(call: &Call<'_>) -> bool {
     match call.verb {
         Verb::Take(want) => want.bytes <= TAKE_BYTES_MAX,
         Verb::Watch(ms) => ms <= WATCH_MS_MAX,
-        Verb::Settle(_) | Verb::Leave | Verb::Describe | Verb::Revive(_) => true,
+        _ => matches!(call.verb, Verb::Settle(_) | Verb::Leave | Verb::Describe | Verb::Revive(_)),
     }
 }
 

@@ -12,7 +12,7 @@ from paho.mqtt import client as paho
 
 # A pause of a node can outlast it, so that clients go on elsewhere while their old connections still hold packets.
 KEEP_ALIVE_S = 3
-BURST, BURST_EVERY_S, UNACKNOWLEDGED_MAX = 4, 0.2, 16
+BURST, BURST_EVERY_S, UNACKNOWLEDGED_MAX = 8, 1, 16
 
 
 class Roaming(threading.Thread):
@@ -34,6 +34,11 @@ class Roaming(threading.Thread):
     def run(self):
         while True:
             self.is_connected = False
+            # After a failed attempt to connect, Paho 2.1 forgets that it has sent a PUBREL, and publishes the message
+            # anew. MQTT-4.3.3-1 forbids that, and no broker can tell it from a new message.
+            for message in self.client._out_messages.values():
+                if message.state == paho.mqtt_ms_resend_pubrel:
+                    message.state = paho.mqtt_ms_wait_for_pubcomp
             with contextlib.suppress(OSError):
                 self.client.connect("127.0.0.1", self.port, KEEP_ALIVE_S)
                 while self.client.loop(BURST_EVERY_S) == paho.MQTT_ERR_SUCCESS:

@@ -1,7 +1,5 @@
 //! The handles in a process without a node. They work on metadata that is asked of the cluster's Kafka port.
 
-pub(super) mod changes;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +11,9 @@ use tokio::sync::{Notify, mpsc, watch};
 use super::rights::Rights;
 use super::service::{Service, ServiceHandle};
 use super::site::{Ask, Far, Site};
-use super::{ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, topic};
+use super::{
+    ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, remote_changes, topic_changes,
+};
 use crate::client::line::{Dial, Line};
 use crate::client::{Access, Client, Login};
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
@@ -88,7 +88,7 @@ impl RemoteBuilder {
             topics: BTreeSet::new(),
             missing: BTreeMap::new(),
         };
-        io.spawn(changes::serve_queues(Arc::downgrade(&site), requests));
+        io.spawn(remote_changes::serve_queues(Arc::downgrade(&site), requests));
         io.spawn(lookout.run(asked, stale));
         site.far.iter().try_for_each(|far| block_on(far.look_up(None)))?;
         Ok(Remote { site })
@@ -165,22 +165,22 @@ impl Remote {
 
     /// Like [`Engine::create_topic`](super::Engine::create_topic).
     pub fn create_topic(&self, topic: super::Topic) -> Pending<()> {
-        topic::create(&self.site, topic)
+        topic_changes::create(&self.site, topic)
     }
 
     /// Like [`Engine::ensure_topic`](super::Engine::ensure_topic).
     pub fn ensure_topic(&self, topic: super::Topic) -> Pending<()> {
-        topic::ensure(&self.site, topic)
+        topic_changes::ensure(&self.site, topic)
     }
 
     /// Like [`Engine::delete_topic`](super::Engine::delete_topic).
     pub fn delete_topic(&self, name: &str) -> Pending<()> {
-        topic::delete(&self.site, name)
+        topic_changes::delete(&self.site, name)
     }
 
     /// Like [`Engine::trim`](super::Engine::trim).
     pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
-        topic::trim(&self.site, topic, partition, before)
+        topic_changes::trim(&self.site, topic, partition, before)
     }
 }
 
