@@ -36,37 +36,42 @@ mod protocol;
 mod queue;
 mod record;
 mod remote;
+mod remote_changes;
 mod resident;
+mod rights;
 mod roads;
 pub mod service;
 mod serving;
 mod site;
 mod store;
+mod subscription;
 mod topic;
+mod topic_changes;
 mod transaction;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use highwater_shards::ids::{NodeId, Offset, PartitionIndex, ShardId};
-use highwater_shards::mail::{Answer, Op};
-use highwater_shards::reactor::clock;
+use highwater_shards::ids::{NodeId, PartitionIndex, ShardId};
 use tokio::sync::{mpsc, watch};
 
 pub use crate::handle::{Error, ErrorKind, Outcome, Pending, Result};
+#[doc(inline)]
+pub use crate::metadata::security::acl::{Operation, Resource};
 pub use consumer::{Consumer, ConsumerBuilder, Next, Start};
 pub use events::{Event, Events, NextChange};
 pub use group::{Group, GroupBuilder, GroupEvent, NextEvent};
 pub use highwater_shards::batch::Compression;
 pub use producer::{Delivery, Full, Placed, Producer, ProducerBuilder};
-pub use protocol::{Protocol, Session};
+pub use protocol::{Protocol, ProtocolLimits, Session, SessionHandle};
 pub use queue::{Job, Queue, QueueBuilder};
 pub use record::{Read, Record, Records};
 pub use remote::{Remote, RemoteBuilder};
 pub use resident::{AppendId, Caller, Calls, Core, Partition, ReadId, Resident};
 pub use serving::{OnCores, Serving};
 pub use store::{Changes, Store, Upcoming};
+pub use subscription::{KeyFilter, SharedRecord, Subscription};
 pub use topic::Topic;
 pub use transaction::Transaction;
 
@@ -74,14 +79,14 @@ pub use transaction::Transaction;
 pub(crate) use {highwater_services::keys::of_key as partition_of_key, record::fetched};
 
 use resident::Waiting;
+use rights::Rights;
 use service::{Service, ServiceHandle};
 use site::{CHANGE_MAX, Site};
 
 use crate::config::{Config, CoreClaims, Loaded, Setting, Sources, check, load};
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{block_on, block_on_for};
-use crate::metadata::request::{Reply, Request, TopicRef};
-use crate::metadata::topic_config::partition_config;
+use crate::metadata::request::{Reply, Request};
 use crate::runtime::boot::{Addresses, Node, boot_extended, plan_cores};
 use crate::runtime::{Command, NodeError, Snapshot, ask};
 
@@ -197,7 +202,10 @@ impl Engine {
     /// See [`EngineBuilder::start`].
     pub fn launch(settings: impl Settings) -> Result<Self, Failure> {
         let on_cores = settings.on_cores();
-        let loaded = &settings.checked()?;
+        Self::launch_with(&settings.checked()?, &on_cores)
+    }
+
+    pub(crate) fn launch_with(loaded: &Loaded, on_cores: &OnCores) -> Result<Self, Failure> {
         for warning in &loaded.warnings {
             tracing::warn!("{warning}");
         }
@@ -255,49 +263,17 @@ impl Engine {
 
     /// Creates a topic, and waits until each of its partitions has a leader.
     pub fn create_topic(&self, topic: Topic) -> Pending<()> {
-        let (site, name) = (Arc::clone(&self.site), topic.0.name.clone());
-        Pending::begun(async move {
-            site.create_topic(topic.0).await?;
-            site.topic_is_ready(&name).await
-        })
+        topic_changes::create(&self.site, topic)
     }
 
     /// Deletes a topic with its records.
     pub fn delete_topic(&self, name: &str) -> Pending<()> {
-        let (client, topics) = (self.client(), vec![TopicRef::Name(name.to_owned())]);
-        Pending::begun(async move {
-            match client.ask(Request::DeleteTopics { topics, timeout: CHANGE_MAX }).await {
-                Some(Reply::DeleteTopics(mut all)) if all.len() == 1 => {
-                    all.remove(0).map(drop).map_err(Error::refused)
-                }
-                _ => Err(Error::stopped()),
-            }
-        })
+        topic_changes::delete(&self.site, name)
     }
 
     /// Deletes the records of a partition before the offset `before`.
     pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
-        let (site, name) = (Arc::clone(&self.site), topic.to_owned());
-        Pending::begun(async move {
-            let image = site.image();
-            let topic =
-                image.topic(&name).filter(|topic| topic.partition(PartitionIndex(partition)).is_some());
-            let topic = topic.ok_or_else(|| {
-                Error::new(ErrorKind::Unknown, format!("there is no partition {name}/{partition}"))
-            })?;
-            service::check_ordinary(topic)?;
-            if !partition_config(topic, &image, &site.defaults).log.delete {
-                return Err(Error::new(
-                    ErrorKind::Invalid,
-                    format!("`{name}` keeps the last record of each key, and cannot be trimmed"),
-                ));
-            }
-            let (before, deadline) = (Some(Offset(before.min(i64::MAX as u64))), clock::now() + CHANGE_MAX);
-            match roads::run_once(&site, topic, partition, Op::DeleteRecords { before, deadline }).await {
-                Answer::Deleted(deleted) => deleted.map(drop).map_err(Error::from),
-                _ => unreachable!("a deletion is answered with the log's start"),
-            }
-        })
+        topic_changes::trim(&self.site, topic, partition, before)
     }
 
     /// Returns the node that leads a partition, as far as this node knows.
@@ -307,7 +283,7 @@ impl Engine {
 
     /// Opens a writer of transactions. An earlier one with this transactional id is ended, and its transaction aborted.
     pub fn transaction(&self, id: &str) -> Pending<Transaction> {
-        Transaction::open(&self.site, id)
+        Transaction::open(&self.site, id, Rights::ALL)
     }
 
     /// Returns a handle for calling a service, whichever nodes run it. If this program has added the service, this
@@ -322,20 +298,14 @@ impl Engine {
             };
             block_on_for(&mut Box::pin(async { created.wait_for(is_final).await.is_ok() }), CHANGE_MAX);
             created.borrow().clone()?;
+            self.site.image().topic(name).ok_or_else(|| service::deleted(name))?;
         }
         ServiceHandle::open(&self.site, name)
     }
 
     /// Creates a topic like [`Engine::create_topic`], unless it exists. An existing topic keeps its settings.
     pub fn ensure_topic(&self, topic: Topic) -> Pending<()> {
-        let (site, name) = (Arc::clone(&self.site), topic.0.name.clone());
-        let created = self.create_topic(topic);
-        Pending::new(async move {
-            match created.await {
-                Err(error) if error.kind() == ErrorKind::Exists => site.topic_is_ready(&name).await,
-                created => created,
-            }
-        })
+        topic_changes::ensure(&self.site, topic)
     }
 
     /// Returns a builder for a [`Producer`] that writes to `topic`.

@@ -1,6 +1,6 @@
 //! The handles in a process without a node. They work on metadata that is asked of the cluster's Kafka port.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,12 +8,15 @@ use std::time::Duration;
 use highwater_shards::ids::{LeaderEpoch, NodeId};
 use tokio::sync::{Notify, mpsc, watch};
 
+use super::rights::Rights;
 use super::service::{Service, ServiceHandle};
 use super::site::{Ask, Far, Site};
-use super::{ConsumerBuilder, ProducerBuilder};
+use super::{
+    ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, remote_changes, topic_changes,
+};
 use crate::client::line::{Dial, Line};
 use crate::client::{Access, Client, Login};
-use crate::handle::{Error, ErrorKind, Result};
+use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
 use crate::metadata::image::{Endpoint, Image, NodeInfo, PartitionState, Topic};
@@ -67,8 +70,9 @@ impl RemoteBuilder {
         let (images, seen) = watch::channel(Arc::default());
         let (asks, asked) = mpsc::unbounded_channel();
         let stale = Arc::new(Notify::new());
-        let site =
-            Arc::new(Site::far(seen, Far { access: self.access.clone(), stale: Arc::clone(&stale), asks }));
+        let (commands, requests) = mpsc::channel(1);
+        let far = Far { access: self.access.clone(), stale: Arc::clone(&stale), asks };
+        let site = Arc::new(Site::far(seen, far, super::Client { commands }));
         let io = site
             .io()
             .ok_or_else(|| Error::new(ErrorKind::Environment, "the client cannot start its thread"))?;
@@ -82,9 +86,11 @@ impl RemoteBuilder {
             line: None,
             images,
             topics: BTreeSet::new(),
+            missing: BTreeMap::new(),
         };
+        io.spawn(remote_changes::serve_queues(Arc::downgrade(&site), requests));
         io.spawn(lookout.run(asked, stale));
-        site.far.iter().try_for_each(|far| far.look_up(None))?;
+        site.far.iter().try_for_each(|far| block_on(far.look_up(None)))?;
         Ok(Remote { site })
     }
 }
@@ -137,6 +143,45 @@ impl Remote {
     pub fn consumer(&self, topic: &str) -> ConsumerBuilder {
         ConsumerBuilder::new(&self.site, topic)
     }
+
+    /// Like [`Engine::group`](super::Engine::group), but `join` blocks until a node has described the topic.
+    pub fn group(&self, group: &str, topic: &str) -> GroupBuilder {
+        GroupBuilder::new(&self.site, group, topic)
+    }
+
+    /// Like [`Engine::queue`](super::Engine::queue). Blocks until a node has described the topic.
+    ///
+    /// # Errors
+    /// When there is no such topic, or the user may not see it.
+    pub fn queue(&self, group: &str, topic: &str) -> Result<QueueBuilder> {
+        self.site.know(topic).map(|()| QueueBuilder::new(&self.site, group, topic))
+    }
+
+    /// Like [`Engine::transaction`](super::Engine::transaction). The first record for a topic blocks until a node has
+    /// described it.
+    pub fn transaction(&self, id: &str) -> Pending<Transaction> {
+        Transaction::open(&self.site, id, Rights::ALL)
+    }
+
+    /// Like [`Engine::create_topic`](super::Engine::create_topic).
+    pub fn create_topic(&self, topic: super::Topic) -> Pending<()> {
+        topic_changes::create(&self.site, topic)
+    }
+
+    /// Like [`Engine::ensure_topic`](super::Engine::ensure_topic).
+    pub fn ensure_topic(&self, topic: super::Topic) -> Pending<()> {
+        topic_changes::ensure(&self.site, topic)
+    }
+
+    /// Like [`Engine::delete_topic`](super::Engine::delete_topic).
+    pub fn delete_topic(&self, name: &str) -> Pending<()> {
+        topic_changes::delete(&self.site, name)
+    }
+
+    /// Like [`Engine::trim`](super::Engine::trim).
+    pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
+        topic_changes::trim(&self.site, topic, partition, before)
+    }
 }
 
 /// Keeps the metadata of the topics in use up to date.
@@ -147,6 +192,8 @@ struct Lookout {
     line: Option<Line>,
     images: watch::Sender<Arc<Image>>,
     topics: BTreeSet<String>,
+    /// Since when, and in how many responses in a row, a topic of the image has been unknown.
+    missing: BTreeMap<Arc<str>, (tokio::time::Instant, usize)>,
 }
 
 impl Lookout {
@@ -157,7 +204,7 @@ impl Lookout {
                 is_due = tokio::time::timeout(REFRESH_EVERY, stale.notified()) => {
                     // A node that is cut off from the others keeps naming the old leaders.
                     let has_changed = self.refresh(ASK_MAX).await.is_ok_and(|(has_changed, _)| has_changed);
-                    if is_due.is_ok() && !has_changed {
+                    if (is_due.is_ok() && !has_changed) || !self.missing.is_empty() {
                         self.turn();
                     }
                     tokio::time::sleep(REFRESH_PAUSE).await;
@@ -193,6 +240,26 @@ impl Lookout {
         outcome
     }
 
+    /// One node may be behind, so a topic counts as deleted only when all that answer have not known it for a while.
+    fn forget_deleted(&mut self, image: &mut Image, response: &MetadataResponse) {
+        const MISSING_MAX: Duration = Duration::from_secs(3);
+        let earlier = std::mem::take(&mut self.missing);
+        let is_unknown =
+            |code| code == ErrorCode::UnknownTopicOrPartition.wire() && response.controller_id >= 0;
+        for told in response.topics.iter().filter(|told| is_unknown(told.error_code)) {
+            let Some(topic) = told.name.as_ref().and_then(|name| image.topic(name)).cloned() else {
+                continue;
+            };
+            let (since, count) =
+                earlier.get(&topic.name).copied().unwrap_or((tokio::time::Instant::now(), 0));
+            if count >= self.addresses.len() && since.elapsed() > MISSING_MAX {
+                image.remove_topic(topic.id);
+            } else {
+                self.missing.insert(Arc::clone(&topic.name), (since, count + 1));
+            }
+        }
+    }
+
     /// Returns whether a leader has changed, and the response.
     async fn refresh(&mut self, timeout: Duration) -> Result<(bool, MetadataResponse)> {
         let asked = |name: &String| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() };
@@ -202,6 +269,7 @@ impl Lookout {
         let response = line.call(WITH_IDS..=i16::MAX, timeout, request).await.map_err(|why| why.failure)?;
         let mut image = Image::clone(&self.images.borrow());
         let has_changed = adopt(&mut image, &response);
+        self.forget_deleted(&mut image, &response);
         for address in image.nodes.values().map(|node| crate::control::forming::show(&node.client)) {
             if !self.addresses.contains(&address) {
                 self.addresses.push(address);
@@ -221,7 +289,7 @@ fn adopt(image: &mut Image, response: &MetadataResponse) -> bool {
         image.nodes.insert(id, Arc::new(NodeInfo { id, client, ..NodeInfo::default() }));
     }
     let mut has_changed = false;
-    // A node that has just started knows no topic, so one that is missing is not taken for deleted.
+    // A node that has just started knows no topic, so one that is missing stays for now.
     for told in response.topics.iter().filter(|told| told.error_code == 0 && !told.partitions.is_empty()) {
         let Some(name) = told.name.clone() else { continue };
         let old = image.topic(&name).map(|old| old.id).and_then(|id| image.remove_topic(id));

@@ -57,9 +57,9 @@ impl<T> Pending<T> {
     /// Blocks this thread until the operation completes.
     ///
     /// # Errors
-    /// Returns the operation's error if it fails.
+    /// Returns the operation's error if it fails. On one of the node's cores, this fails instead of blocking.
     pub fn wait(self) -> Result<T> {
-        block_on(self.0)
+        wait_on(self.0)
     }
 
     /// Blocks this thread until the operation completes, but for at most `time`. Returns `None` on a timeout, and the
@@ -129,15 +129,30 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     run(future, SPIN, None).expect("without a limit there is an outcome")
 }
 
+/// Blocks like `block_on`, except on the thread of a shard, which may be the one that has to do the work.
+pub(crate) fn wait_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    run_off_core(future, SPIN)
+}
+
+fn run_off_core<T>(future: impl Future<Output = Result<T>>, spin: Duration) -> Result<T> {
+    #[cfg(feature = "node")]
+    if highwater_shards::reactor::outside::is_shard_thread() {
+        let words = "`.wait()` would block one of the node's cores: use `.await` there";
+        let refusal = || Err(Error::new(super::ErrorKind::Invalid, words).unknown());
+        return run(future, Duration::ZERO, Some(Instant::now())).unwrap_or_else(refusal);
+    }
+    run(future, spin, None).expect("without a limit there is an outcome")
+}
+
 /// Blocks like `block_on`, but returns `None` if `future` does not complete within `time`.
 pub(crate) fn block_on_for<T>(future: &mut (impl Future<Output = T> + Unpin), time: Duration) -> Option<T> {
     run(future, SPIN, Instant::now().checked_add(time))
 }
 
-/// Blocks like `block_on`, but sleeps at once: no answer crosses a network within [`SPIN`].
+/// Blocks like `wait_on`, but sleeps at once: no answer crosses a network within [`SPIN`].
 #[cfg(feature = "node")]
-pub(crate) fn sleep_on<T>(future: impl Future<Output = T>) -> T {
-    run(future, Duration::ZERO, None).expect("without a limit there is an outcome")
+pub(crate) fn sleep_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    run_off_core(future, Duration::ZERO)
 }
 
 fn run<T>(future: impl Future<Output = T>, spin: Duration, until: Option<Instant>) -> Option<T> {
