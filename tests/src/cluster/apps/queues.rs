@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join, join_all, select};
-use highwater::metadata::command::{Command, Edit, QueueChange};
+use highwater::metadata::command::{Command, Edit, QueueChange, SetTopicConfig};
 use highwater::metadata::group_config::{DEAD_LETTERS, DELIVER_AT_HEADER, ShareSettings};
 use highwater::metadata::image::Image;
 use highwater::metadata::queues::is_ledger;
@@ -192,34 +192,38 @@ impl QueueLoad {
     async fn produce(&self) {
         let (env, mut writer) = (&self.env, Writer::new(&self.env));
         while env.is_loading() {
-            let (partition, visibility) = (env.pick(&env.partitions(JOBS)), Rc::default());
-            let (mut batch, first) = (BatchWriter::default(), self.jobs.borrow().len());
-            let (ids, delayed) = (first..=first + env.below(8) as usize, env.pick(&[0, 0, 200, 900]));
-            for id in ids.clone() {
-                let key = Some(env.below(12) as u8).filter(|key| *key > 1 || self.is_compacted);
-                let due_ms = if env.strikes(delayed) { env.wall_ms() + env.below(4500) as i64 } else { 0 };
-                let due = due_ms.to_string();
-                let headers = [(DELIVER_AT_HEADER.as_bytes(), Some(due.as_bytes()))];
-                batch.push(
-                    env.wall_ms(),
-                    key.as_ref().map(std::slice::from_ref),
-                    Some(&id.to_be_bytes()),
-                    &headers,
-                );
-                self.jobs.borrow_mut().push(Job { id, key, due_ms, visibility: Rc::clone(&visibility) });
-                self.checker(partition).keys.extend(key.filter(|_| self.is_compacted).map(|key| (key, id)));
-            }
-            if let Some(base) = writer.write(partition, batch, &visibility).await {
-                for (offset, id) in (base.0..).zip(ids) {
-                    env.judge(self.checker(partition).on_placed(offset, &self.jobs.borrow()[id]));
-                }
-                if env.config.apps.meddling && !self.is_compacted && env.strikes(30) {
-                    let before = base.0.saturating_sub(env.below(30)).max(self.checker(partition).deleted);
-                    self.checker(partition).deleted = before;
-                    env.ask_leader(partition, delete_before(Offset(before))).await;
-                }
-            }
+            self.produce_batch(&mut writer, env.pick(&env.partitions(JOBS))).await;
             env.sleep(env.pace(35)).await;
+        }
+    }
+
+    async fn produce_batch(&self, writer: &mut Writer, partition: PartitionId) {
+        let (env, visibility) = (&self.env, Rc::default());
+        let (mut batch, first) = (BatchWriter::default(), self.jobs.borrow().len());
+        let (ids, delayed) = (first..=first + env.below(8) as usize, env.pick(&[0, 0, 200, 900]));
+        for id in ids.clone() {
+            let key = Some(env.below(12) as u8).filter(|key| *key > 1 || self.is_compacted);
+            let due_ms = if env.strikes(delayed) { env.wall_ms() + env.below(4500) as i64 } else { 0 };
+            let due = due_ms.to_string();
+            let headers = [(DELIVER_AT_HEADER.as_bytes(), Some(due.as_bytes()))];
+            batch.push(
+                env.wall_ms(),
+                key.as_ref().map(std::slice::from_ref),
+                Some(&id.to_be_bytes()),
+                &headers,
+            );
+            self.jobs.borrow_mut().push(Job { id, key, due_ms, visibility: Rc::clone(&visibility) });
+            self.checker(partition).keys.extend(key.filter(|_| self.is_compacted).map(|key| (key, id)));
+        }
+        if let Some(base) = writer.write(partition, batch, &visibility).await {
+            for (offset, id) in (base.0..).zip(ids) {
+                env.judge(self.checker(partition).on_placed(offset, &self.jobs.borrow()[id]));
+            }
+            if env.config.apps.meddling && !self.is_compacted && env.strikes(30) {
+                let before = base.0.saturating_sub(env.below(30)).max(self.checker(partition).deleted);
+                self.checker(partition).deleted = before;
+                env.ask_leader(partition, delete_before(Offset(before))).await;
+            }
         }
     }
 
@@ -286,7 +290,7 @@ impl QueueLoad {
 
     /// Deposes leaders that have jobs in stock and a fresh lease, and comes back to them after work at their successors.
     async fn straddle(self: &Rc<Self>) {
-        let env = &self.env;
+        let (env, mut writer) = (&self.env, Writer::new(&self.env));
         while env.config.apps.deposals && env.has_faults.get() {
             env.sleep(env.pace(6)).await;
             let partition = env.pick(&env.partitions(JOBS));
@@ -302,12 +306,29 @@ impl QueueLoad {
                 }
             };
             self.is_paused.set(true);
+            // Only by quorum can the successor commit jobs that the deposed leader lacks, while that one's lease holds.
+            let outruns = env.chance(500);
+            if outruns {
+                let changes = vec![set("highwater.commit", "quorum")];
+                env.commit(vec![Command::SetTopicConfig(vec![SetTopicConfig {
+                    topic: partition.topic,
+                    changes,
+                }])])
+                .await;
+            }
             // A deposed leader can write to a ledger that another node leads.
             elect_other_than(env, ledger, old).await;
             env.rest(300..600).await;
             work_at(old, MS).await;
             depose_one(env, partition, old).await;
-            work_at(env.leader(partition).unwrap_or(old), MS * env.pick(&[80_u32, 450])).await;
+            let more_jobs = async {
+                if outruns {
+                    env.rest(30..100).await;
+                    env.within(300 * MS, self.produce_batch(&mut writer, partition)).await;
+                }
+            };
+            let time = MS * if outruns { 400 } else { env.pick(&[80_u32, 450]) };
+            join(work_at(env.leader(partition).unwrap_or(old), time), more_jobs).await;
             work_at(old, 500 * MS).await;
             self.is_paused.set(false);
         }
