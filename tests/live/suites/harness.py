@@ -16,7 +16,7 @@ CLIENTS = HERE.parent / "clients"
 TOOLS = pathlib.Path(os.environ["LIVE_SUITES"])
 LOGS = TOOLS / "logs"
 # The suites choose their tests by the version of the broker.
-KAFKA_VERSION = "4.1.0"
+KAFKA_VERSION = "4.4.0"
 # This limit only ends a process that hangs.
 PROCESS_SECONDS_MAX = 900
 

@@ -1,4 +1,4 @@
-"""Runs the test suites of franz-go, librdkafka and kafka-python against nodes of a binary."""
+"""Runs the test suites of franz-go, librdkafka, kafka-python and confluent-kafka against nodes of a binary."""
 
 import argparse
 import collections
@@ -10,6 +10,7 @@ import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatchcase
 
+import confluent_python
 import franz_go
 import kafka_python
 import librdkafka
@@ -17,7 +18,7 @@ from harness import HERE, LOGS, Result, stop_processes
 from network import Network
 
 # Each module has NAME, `install` (which returns the names of the tests), `build` and `run`.
-SUITES = (franz_go, kafka_python, librdkafka)
+SUITES = (franz_go, kafka_python, librdkafka, confluent_python)
 LINES_SHOWN_MAX = 30
 
 
@@ -100,6 +101,8 @@ def main():
             continue
         if suite is franz_go and not options.patterns and not shutil.which("go"):
             print("left out franz-go: go is not installed")
+        elif suite is confluent_python and not options.patterns and suite.VARIABLE not in os.environ:
+            print(f"left out {suite.NAME}: no package has its tests, and {suite.VARIABLE} names no checkout")
         elif tests := choose(suite, suite.install(), options):
             suite.build(tests)
             chosen[suite] = tests

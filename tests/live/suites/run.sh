@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the test suites of three Kafka clients against nodes of a binary. See README.md, or `run.sh --help`.
+# Runs the test suites of four Kafka clients against nodes of a binary. See README.md, or `run.sh --help`.
 set -euo pipefail
 
 here=$(cd "$(dirname "$0")" && pwd)

@@ -43,6 +43,12 @@ import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 import org.apache.kafka.tools.consumer.ConsoleShareConsumer;
 import org.apache.kafka.tools.consumer.group.ShareGroupCommand;
+import org.springframework.context.annotation.AnnotationConfigApplicationContext;
+import org.springframework.core.env.MapPropertySource;
+import org.springframework.kafka.annotation.EnableKafka;
+import org.springframework.kafka.annotation.KafkaListener;
+import org.springframework.kafka.config.ShareKafkaListenerContainerFactory;
+import org.springframework.kafka.core.DefaultShareConsumerFactory;
 
 /**
  * Share groups. Each check has a topic of one partition and a group of the same name. Kafka passes the same checks if its
@@ -72,6 +78,37 @@ record ShareChecks(Cluster cluster) {
         checks.add("share group: dead letters", this::deadLetters);
         checks.add("share group: settings", this::settings);
         checks.add("share group: describe, list, offsets with lag, delete", this::administer);
+        checks.add("share group: Spring Kafka's listener, with a record that makes it throw", this::spring);
+    }
+
+    @EnableKafka
+    static class SpringListener {
+        final Map<String, Integer> counts = new ConcurrentHashMap<>();
+
+        @KafkaListener(topics = "${queue}", groupId = "${queue}", containerFactory = "shares", concurrency = "2")
+        void onRecord(ConsumerRecord<String, String> record) {
+            counts.merge(record.value(), 1, Integer::sum);
+            if (record.offset() == 7) {
+                throw new IllegalStateException("this job cannot be done");
+            }
+        }
+    }
+
+    private void spring() throws Exception {
+        var queue = queue("spring");
+        fill(queue, 50);
+        var consumers = new DefaultShareConsumerFactory<String, String>(
+            Map.of("bootstrap.servers", cluster.bootstrap), StringDeserializer::new, StringDeserializer::new);
+        try (var context = new AnnotationConfigApplicationContext()) {
+            context.getEnvironment().getPropertySources().addFirst(new MapPropertySource("check", Map.of("queue", queue)));
+            context.registerBean("shares", ShareKafkaListenerContainerFactory.class,
+                () -> new ShareKafkaListenerContainerFactory<>(consumers));
+            context.register(SpringListener.class);
+            context.refresh();
+            var counts = context.getBean(SpringListener.class).counts;
+            waitFor(() -> counts.size() == 50 && hasLag(queue, 0));
+            same(Set.copyOf(counts.values()), Set.of(1), "deliveries of each record");
+        }
     }
 
     private static Map<String, Object> pairs(List<String> defaults, String... settings) {
