@@ -1,30 +1,71 @@
 //! Queues as a guest: a [`Desk`] beside each leader that share groups consume. Its tickets are the tokens.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_metadata::group_config::ShareSettings;
-use highwater_metadata::image::Image;
+use highwater_metadata::group_config::{LETTERS_OWNER, ShareSettings};
+use highwater_metadata::image::{FeatureLevel, Image, Topic};
 use highwater_metadata::request::Request;
+use highwater_metadata::security::acl::{Operation, Resource};
+use highwater_metadata::security::authorizer::Subject;
 use highwater_metadata::services::Purpose;
 use highwater_metadata::topic_config::TAKES_DEAD_LETTERS;
 use highwater_queues::wire::{Call, Reply, Verb};
-use highwater_queues::{Desk, Limits, Output, Place, Terms};
-use highwater_shards::host::Completion;
+use highwater_queues::{Desk, Limits, Output, Paging, Place, QueueBudget, QueueUsage, Terms};
+use highwater_shards::host::{Completion, GuestId, HostOutput};
 use highwater_shards::ids::{Map, PartitionId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReplyTo, Token};
 
-use crate::context::{Context, producer_id};
+use crate::context::{Context, NEXT_TURN, producer_id};
 use crate::guest::{Departure, Generation, Guest, GuestEvent};
 use crate::router::leader_of;
+
+const CLEANUP_POLICY: &str = "cleanup.policy";
+const TIMER: Token = Token(0);
+/// No ticket is this large.
+const LEVEL_REQUEST: Token = Token(1 << 32);
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Queues {
     limits: &'static Limits,
     desks: Map<PartitionId, Box<HostedDesk>>,
     /// The groups of each partition by the latest metadata, until its desk has them.
     groups: BTreeMap<PartitionId, BTreeMap<String, Terms>>,
+    memory: DeskMemory,
+}
+
+/// What the desks of a shard hold together.
+#[derive(Default)]
+struct DeskMemory {
+    usage: QueueUsage,
+    /// The assignments of the desks whose reads wait for memory, the longest waiting first.
+    starved: VecDeque<GuestId>,
+}
+
+impl DeskMemory {
+    fn charge(&mut self, cx: &mut Context<'_>, usage: QueueUsage) {
+        self.usage = self.usage + usage;
+        cx.charge(usage.bytes());
+    }
+
+    fn refund(&mut self, cx: &mut Context<'_>, usage: QueueUsage) {
+        self.usage = self.usage - usage;
+        cx.refund(usage.bytes());
+    }
+
+    /// Returns the desk that may read next, if one waits and there is memory.
+    fn next_reader(&self, cx: &Context<'_>) -> Option<GuestId> {
+        self.starved.front().copied().filter(|_| !self.usage.is_tight(cx.resources.bytes_max))
+    }
+
+    fn wake_next_reader(&self, cx: &mut Context<'_>) {
+        if let Some(next) = self.next_reader(cx) {
+            cx.outputs.push_back(HostOutput::SetTimerAtLatest(next, TIMER, cx.now + NEXT_TURN));
+        }
+    }
 }
 
 struct HostedDesk {
@@ -33,7 +74,34 @@ struct HostedDesk {
     desk: Desk<ReplyTo>,
 }
 
-fn letters_to(image: &Image, name: &str, index: u32) -> Result<PartitionId, String> {
+fn paging(image: &Image, limits: &Limits) -> Paging {
+    if !limits.has_pages || image.nodes.values().any(|node| node.feature_level < FeatureLevel::SCHEDULES) {
+        Paging::Unsupported
+    } else if image.feature_level < FeatureLevel::SCHEDULES {
+        Paging::Supported
+    } else {
+        Paging::Enabled
+    }
+}
+
+/// Returns the topic `name`, if it takes the dead letters that a group has in `source`.
+fn letters_to<'i>(
+    image: &'i Image,
+    name: &str,
+    (group, source): (&str, &Topic),
+) -> Result<&'i Topic, String> {
+    if let Some(owner) =
+        image.config_of_group(group).get(LETTERS_OWNER).and_then(|text| Subject::from_setting(text))
+    {
+        for (operation, topic) in [(Operation::Read, &*source.name), (Operation::Write, name)] {
+            if !image.allows(&owner, operation, Resource::Topic(topic)) {
+                let right = operation.name();
+                return Err(format!(
+                    "the user who asked for them needs `{right}` on the topic {topic}; or set their topic again"
+                ));
+            }
+        }
+    }
     let topic =
         image.topic(name).ok_or_else(|| format!("create the topic {name} with {TAKES_DEAD_LETTERS}=true"))?;
     if topic.config.get(TAKES_DEAD_LETTERS).is_none_or(|value| value != "true")
@@ -41,12 +109,12 @@ fn letters_to(image: &Image, name: &str, index: u32) -> Result<PartitionId, Stri
     {
         return Err(format!("the topic {name} needs the setting {TAKES_DEAD_LETTERS}=true"));
     }
-    Ok(topic.partition_id(PartitionIndex(index % topic.partitions.len() as u32)))
+    Ok(topic)
 }
 
 impl Queues {
     pub fn new(limits: &'static Limits) -> Self {
-        Self { limits, desks: Map::default(), groups: BTreeMap::new() }
+        Self { limits, desks: Map::default(), groups: BTreeMap::new(), memory: DeskMemory::default() }
     }
 
     fn on_assigned(&mut self, cx: &mut Context<'_>, partition: PartitionId) {
@@ -54,17 +122,18 @@ impl Queues {
         let hosted = self.desks.entry(partition).or_insert_with(|| {
             let topic = view.topic_by_id(partition.topic).expect("it is wanted");
             let ledger = view.ledger_of(partition.topic).expect("it is wanted").partition_id(partition.index);
-            let desk =
-                Desk::new(cx.node, Arc::clone(&topic.name), partition.index.0).with_limits(self.limits);
+            let desk = Desk::new(cx.node, Arc::clone(&topic.name), partition).with_limits(self.limits);
             Box::new(HostedDesk { partition, ledger, desk })
         });
-        hosted.step(cx, |desk, context| desk.set_groups(context, view.revision, groups));
+        hosted.step(cx, &mut self.memory, |desk, context| desk.set_groups(context, view.revision, groups));
     }
 
     /// Takes a desk away, after it has answered all who wait.
     fn remove(&mut self, cx: &mut Context<'_>, partition: PartitionId) -> Option<Box<HostedDesk>> {
         let mut hosted = self.desks.remove(&partition)?;
-        cx.refund(hosted.desk.bytes());
+        self.memory.starved.retain(|other| *other != cx.sender);
+        self.memory.refund(cx, hosted.desk.usage());
+        self.memory.wake_next_reader(cx);
         hosted.desk.let_go(cx.now);
         hosted.carry_out(cx);
         Some(hosted)
@@ -73,23 +142,30 @@ impl Queues {
 
 impl Guest for Queues {
     fn wanted(&mut self, cx: &Context<'_>) -> BTreeMap<PartitionId, Generation> {
-        let view = cx.view;
+        let (view, paging) = (cx.view, paging(cx.view, self.limits));
         self.groups.clear();
         for (name, group) in &view.share_groups {
             let settings = ShareSettings::of(view.config_of_group(name));
             for (topic, subscription) in
                 group.iter().filter_map(|(id, own)| Some((view.topic_by_id(*id)?, own)))
             {
+                let letters = settings.dead_letters.as_ref().map(|to| letters_to(view, to, (name, topic)));
+                let policy = topic.config.get(CLEANUP_POLICY).or(view.cluster_config.get(CLEANUP_POLICY));
+                let is_compacted = policy.is_some_and(|policy| policy.contains("compact"));
                 for (index, state) in (0..).zip(&topic.partitions) {
                     let partition = topic.partition_id(PartitionIndex(index));
                     if state.leader != Some(cx.node) || !cx.is_here(partition) {
                         continue;
                     }
+                    let beside =
+                        |to: &Topic| to.partition_id(PartitionIndex(index % to.partitions.len() as u32));
                     let terms = Terms {
                         origin: subscription.origin(index),
                         leader_epoch: state.leader_epoch.0,
                         settings: settings.clone(),
-                        letters_to: settings.dead_letters.as_ref().map(|name| letters_to(view, name, index)),
+                        letters_to: letters.clone().map(|to| to.map(beside)),
+                        paging,
+                        is_compacted,
                     };
                     self.groups.entry(partition).or_default().insert(name.to_string(), terms);
                 }
@@ -104,9 +180,11 @@ impl Guest for Queues {
         match event {
             GuestEvent::Assigned => self.on_assigned(cx, partition),
             GuestEvent::Revoked => drop(self.remove(cx, partition)),
+            // The metadata brings the outcome.
+            GuestEvent::Completed(LEVEL_REQUEST, _) => {}
             GuestEvent::Completed(token, completion) => {
                 let hosted = self.desks.get_mut(&partition).expect("it is assigned");
-                hosted.step(cx, |desk, context| match completion {
+                hosted.step(cx, &mut self.memory, |desk, context| match completion {
                     Completion::Answer(answer) => desk.on_answer(context, token.0 as u32, answer),
                     Completion::Reply(reply) => desk.on_producer(context, token.0 as u32, producer_id(reply)),
                     Completion::Timeout => {}
@@ -125,7 +203,7 @@ impl Guest for Queues {
             return cx.answer(from, Answer::Called(Err(PartitionError::NotOwned)));
         };
         if let Some(hosted) = self.desks.get_mut(&partition) {
-            return hosted.step(cx, |desk, context| desk.on_call(context, from, call));
+            return hosted.step(cx, &mut self.memory, |desk, context| desk.on_call(context, from, call));
         }
         let is_for_any_node = !call.is_relayed && matches!(call.verb, Verb::Describe | Verb::Revive(_));
         if is_for_any_node && leader_of(cx.view, partition) != Some(cx.node) {
@@ -145,7 +223,7 @@ impl Guest for Queues {
 
     fn arrive(&mut self, cx: &mut Context<'_>, partition: PartitionId, state: Box<dyn Any + Send>) {
         let hosted: Box<HostedDesk> = state.downcast().expect("the same kind of guest has packed it");
-        cx.charge(hosted.desk.bytes());
+        self.memory.charge(cx, hosted.desk.usage());
         self.desks.insert(partition, hosted);
     }
 }
@@ -155,18 +233,28 @@ impl HostedDesk {
     fn step(
         &mut self,
         cx: &mut Context<'_>,
+        memory: &mut DeskMemory,
         input: impl FnOnce(&mut Desk<ReplyTo>, highwater_queues::Context),
     ) {
         // The lease of a ledger must not be judged by a time from before a pause of the process.
         let (now, wall_ms) = (cx.driver().now(), cx.driver().wall_ms());
-        let context =
-            highwater_queues::Context { now, wall_ms, may_lead: cx.may_lead, is_tight: cx.is_tight() };
-        cx.refund(self.desk.bytes());
+        let is_next = memory.next_reader(cx) == Some(cx.sender);
+        if is_next {
+            memory.starved.pop_front();
+        }
+        memory.refund(cx, self.desk.usage());
+        let has_turn = is_next || memory.starved.is_empty();
+        let budget = QueueBudget { bytes_max: cx.resources.bytes_max, others: memory.usage, has_turn };
+        let context = highwater_queues::Context { now, wall_ms, may_lead: cx.may_lead, budget };
         input(&mut self.desk, context);
         if let Some(due) = self.desk.drive(context) {
-            cx.set_timer_at_latest(Token(0), due);
+            cx.set_timer_at_latest(TIMER, due);
         }
-        cx.charge(self.desk.bytes());
+        memory.charge(cx, self.desk.usage());
+        if self.desk.is_starved() && !memory.starved.contains(&cx.sender) {
+            memory.starved.push_back(cx.sender);
+        }
+        memory.wake_next_reader(cx);
         self.carry_out(cx);
     }
 
@@ -184,6 +272,14 @@ impl HostedDesk {
                     cx.submit_to_leader(to, Token(ticket.into()), op)
                 }
                 Output::NewProducer(ticket) => cx.ask(Token(ticket.into()), Request::NewProducerId),
+                Output::EnablePaging => cx.ask(
+                    LEVEL_REQUEST,
+                    Request::SetFeatureLevel { level: FeatureLevel::SCHEDULES.0, timeout: LEVEL_TIMEOUT },
+                ),
+                Output::Warn(group, words) => {
+                    let topic = cx.view.topic_by_id(self.partition.topic).map(|topic| &*topic.name);
+                    tracing::warn!(?group, topic, partition = self.partition.index.0, "{words}");
+                }
             }
         }
     }

@@ -5,21 +5,31 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use highwater_shards::ids::{NodeId, Offset, Revision};
-use highwater_shards::mail::{Answer, Op};
+use highwater_shards::ids::{NodeId, Offset, PartitionId, Revision};
+use highwater_shards::mail::{Answer, Locate, Op};
 use highwater_shards::time::{Instant, TimerTable};
 
 use crate::journal::{Event, Journal, LEASE, Write};
 use crate::queue::Queue;
 use crate::state::State;
 use crate::wire::{Call, Reply, Verb, Want};
-use crate::{Conditions, Context, Limits, OPERATION_MAX, Output, Place, Task, Terms};
+use crate::{
+    Conditions, Context, Limits, OPERATION_MAX, Output, Place, QueueBudget, QueueUsage, Task, Terms,
+};
+
+#[derive(Clone, Copy)]
+struct TakeRequest {
+    queue: u32,
+    worker: u64,
+    want: Want,
+    from: u64,
+}
 
 /// What a caller gets once a write is stored.
 enum Then {
     Reply(Reply),
     /// Records, because a write that began after the call shows that this desk still reigned then.
-    Take(u32, u64, Want),
+    Take(TakeRequest),
 }
 
 struct Waiter<C> {
@@ -31,7 +41,7 @@ struct Waiter<C> {
 /// See the module. `C` is the driver's address of a caller.
 pub struct Desk<C> {
     /// The topic and the partition.
-    at: (Arc<str>, u32),
+    at: (Arc<str>, PartitionId),
     limits: &'static Limits,
     journal: Journal,
     revision: Revision,
@@ -52,15 +62,24 @@ pub struct Desk<C> {
     /// So many of them wait for the write under way.
     waiters_writing: usize,
     renews: bool,
-    bytes: usize,
+    /// Those who get records once the start of the log is known, and how many of them the look-up under way is for.
+    takers: VecDeque<(C, TakeRequest)>,
+    takers_locating: Option<usize>,
+    /// Set while a snapshot is written: the ledger can then be trimmed up to it, or up to this older page.
+    trim_before: Option<u64>,
+    /// The size of all runs at the last snapshot, or more if they have grown since.
+    run_bytes_max: u64,
+    usage: QueueUsage,
+    /// The queues whose reads wait for memory, the longest waiting first.
+    starved: VecDeque<u32>,
     outputs: VecDeque<Output<C>>,
 }
 
 impl<C> Desk<C> {
     /// Returns a desk that begins by claiming the ledger.
-    pub fn new(node: NodeId, topic: Arc<str>, index: u32) -> Self {
+    pub fn new(node: NodeId, topic: Arc<str>, partition: PartitionId) -> Self {
         Self {
-            at: (topic, index),
+            at: (topic, partition),
             limits: &Limits::USUAL,
             journal: Journal::new(node),
             revision: Revision::default(),
@@ -77,7 +96,12 @@ impl<C> Desk<C> {
             waiters: VecDeque::new(),
             waiters_writing: 0,
             renews: false,
-            bytes: 0,
+            takers: VecDeque::new(),
+            takers_locating: None,
+            trim_before: None,
+            run_bytes_max: 0,
+            usage: QueueUsage::default(),
+            starved: VecDeque::new(),
             outputs: VecDeque::new(),
         }
     }
@@ -88,9 +112,21 @@ impl<C> Desk<C> {
         Self { limits, ..self }
     }
 
-    /// Returns the memory of its records.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+    /// Returns the memory of its queues.
+    pub fn usage(&self) -> QueueUsage {
+        self.usage
+    }
+
+    /// Whether it is to be driven once the budget allows a read, and it has the turn.
+    pub fn is_starved(&self) -> bool {
+        !self.starved.is_empty()
+    }
+
+    /// Returns the conditions of a queue. No queue has the number 0.
+    fn conditions(&self, Context { now, wall_ms, may_lead, budget }: Context, number: u32) -> Conditions {
+        let grant =
+            self.queues.get(&number).map(|queue| budget.grant(self.limits, self.usage, queue.counted));
+        Conditions { now, wall_ms, may_lead, grant: grant.unwrap_or_default(), limits: self.limits }
     }
 
     /// Whether no caller waits for a write.
@@ -105,12 +141,11 @@ impl<C> Desk<C> {
 
     /// Handles the metadata of this revision.
     pub fn set_groups(&mut self, cx: Context, revision: Revision, wanted: BTreeMap<String, Terms>) {
-        let cx = Conditions::new(cx, self.limits);
         (self.revision, self.wanted) = (revision, wanted);
         self.align(cx);
     }
 
-    fn align(&mut self, cx: Conditions) {
+    fn align(&mut self, cx: Context) {
         let Some(mut stored) = self.stored.take() else { return };
         for (name, number) in self.numbers.clone() {
             let queue = self.queues.get_mut(&number).expect("a number names a queue");
@@ -132,7 +167,12 @@ impl<C> Desk<C> {
             if !self.numbers.contains_key(name) && !stored.get(name).is_some_and(is_ahead) {
                 let state = stored.remove(name).filter(|state| state.origin == terms.origin.revision.0);
                 self.last_number = self.last_number % (u32::MAX >> Task::BITS) + 1;
-                let queue = Queue::new(cx, (name.clone(), self.last_number), terms.clone(), state);
+                let queue = Queue::new(
+                    self.conditions(cx, 0),
+                    (name.clone(), self.last_number),
+                    terms.clone(),
+                    state,
+                );
                 self.numbers.insert(name.clone(), self.last_number);
                 self.queues.insert(self.last_number, queue);
                 self.stirred.insert(self.last_number);
@@ -149,7 +189,8 @@ impl<C> Desk<C> {
         queue.let_go(now, &mut self.outputs);
         self.numbers.remove(&queue.name);
         self.timers.cancel(number);
-        self.bytes -= queue.counted_bytes;
+        self.usage = self.usage - queue.counted;
+        self.starved.retain(|other| *other != number);
     }
 
     /// Answers all callers, and gives up the answers to all operations. The desk can go on at another core after that.
@@ -158,6 +199,9 @@ impl<C> Desk<C> {
         self.stirred.extend(self.queues.keys());
         self.dismiss(|_| true);
         self.journal.forget();
+        self.takers_locating = None;
+        self.outputs
+            .extend(self.takers.drain(..).map(|(caller, _)| Output::Respond(caller, Reply::Again.encode())));
     }
 
     fn dismiss(&mut self, goes: impl Fn(&Waiter<C>) -> bool) {
@@ -175,22 +219,32 @@ impl<C> Desk<C> {
 
     /// Handles a call. It is answered once, now or later.
     pub fn on_call(&mut self, cx: Context, caller: C, Call { group, worker, verb, .. }: Call<'_>) {
-        let cx = Conditions::new(cx, self.limits);
         let number = self.numbers.get(group).copied().unwrap_or(0);
+        let cx = self.conditions(cx, number);
         let Some(queue) = self.queues.get_mut(&number).filter(|queue| queue.is_open()) else {
             let reply = if matches!(verb, Verb::Settle(_)) { Reply::NotHeld } else { Reply::Again };
             return self.outputs.push_back(Output::Respond(caller, reply.encode()));
         };
-        self.stirred.insert(number);
         let lease = self.journal.lease_left(cx.now);
+        let from = if let Verb::TakeFrom(_, from) = verb { from } else { 0 };
+        // A worker that gets records stirs the queue then.
+        let is_served = matches!(verb, Verb::Take(want) | Verb::TakeFrom(want, _) if want.records > 0 && queue.can_deliver());
+        self.stirred.extend((!is_served).then_some(number));
         let then = match verb {
-            Verb::Take(want) if !lease.is_zero() || want.records == 0 || !queue.can_deliver() => {
-                self.renews |= lease < LEASE / 2 && want.records > 0 && queue.can_deliver();
-                return self.outputs.push_back(Output::Respond(caller, queue.take(cx, worker, want)));
+            Verb::Take(want) | Verb::TakeFrom(want, _) => {
+                let take = TakeRequest { queue: number, worker, want, from };
+                if !is_served {
+                    return self
+                        .outputs
+                        .push_back(Output::Respond(caller, queue.take(cx, worker, want, from)));
+                }
+                if !lease.is_zero() {
+                    self.renews |= lease < LEASE / 2;
+                    return self.takers.push_back((caller, take));
+                }
+                // The worker's other partitions must not wait for this one.
+                if self.journal.problem.is_some() { Err(Reply::Again) } else { Ok(Then::Take(take)) }
             }
-            // The worker's other partitions must not wait for this one.
-            Verb::Take(_) if self.journal.problem.is_some() => Err(Reply::Again),
-            Verb::Take(want) => Ok(Then::Take(number, worker, want)),
             Verb::Watch(wait_ms) => return queue.watch(cx, worker, wait_ms, caller, &mut self.outputs),
             Verb::Describe => return queue.describe(caller),
             Verb::Settle(verdicts) => queue.settle(cx, worker, &verdicts).map(|()| Then::Reply(Reply::Done)),
@@ -199,9 +253,9 @@ impl<C> Desk<C> {
             }
             Verb::Leave => {
                 queue.leave(cx, worker, &mut self.outputs);
-                self.dismiss(
-                    |waiter| matches!(waiter.then, Then::Take(of, by, _) if (of, by) == (number, worker)),
-                );
+                let is_own = |take: &TakeRequest| (take.queue, take.worker) == (number, worker);
+                self.dismiss(|waiter| matches!(&waiter.then, Then::Take(take) if is_own(take)));
+                self.takers.iter_mut().filter(|(_, take)| is_own(take)).for_each(|(_, take)| take.queue = 0);
                 Err(Reply::Done)
             }
         };
@@ -213,57 +267,73 @@ impl<C> Desk<C> {
 
     /// Handles the answer to an [`Output::Run`].
     pub fn on_answer(&mut self, cx: Context, ticket: u32, answer: Answer) {
-        let cx = Conditions::new(cx, self.limits);
         let Some((task, number)) = Task::of(ticket) else { return };
         if task == Task::Journal {
             let event = self.journal.on_answer(cx.now, answer);
             event.into_iter().for_each(|event| self.on_event(cx, event));
-        } else if let Some(queue) = self.queues.get_mut(&number) {
+        } else if task == Task::LogStart {
+            self.on_log_start(cx, &answer);
+        } else if let (cx, Some(queue)) = (self.conditions(cx, number), self.queues.get_mut(&number)) {
             queue.on_answer(cx, task, answer, self.journal.problem.as_ref(), &mut self.outputs);
             self.stirred.insert(number);
         }
     }
 
+    fn on_log_start(&mut self, cx: Context, answer: &Answer) {
+        for _ in 0..self.takers_locating.take().unwrap_or(0) {
+            let (caller, take) = self.takers.pop_front().expect("they were counted");
+            let cx = self.conditions(cx, take.queue);
+            let reply = match (self.queues.get_mut(&take.queue), answer) {
+                (Some(queue), Answer::Located(Ok(Some(start)))) => {
+                    queue.on_log_start(start.offset.0);
+                    self.stirred.insert(take.queue);
+                    queue.take(cx, take.worker, take.want, take.from)
+                }
+                _ => Reply::Again.encode(),
+            };
+            self.outputs.push_back(Output::Respond(caller, reply));
+        }
+    }
+
     /// Handles the answer to an [`Output::NewProducer`].
     pub fn on_producer(&mut self, cx: Context, ticket: u32, id: Result<u64, String>) {
-        let cx = Conditions::new(cx, self.limits);
+        let cx = self.conditions(cx, ticket >> Task::BITS);
         if let Some(queue) = self.queues.get_mut(&(ticket >> Task::BITS)) {
             queue.on_producer(cx, id);
             self.stirred.insert(ticket >> Task::BITS);
         }
     }
 
-    fn on_event(&mut self, cx: Conditions, event: Event) {
+    fn on_event(&mut self, cx: Context, event: Event) {
         match event {
             Event::Loaded(states) => {
+                let runs = states.values().flat_map(|state| state.runs().values());
+                self.run_bytes_max = runs.map(|run| run.bytes).fold(0, u64::saturating_add);
                 self.stored = Some(states);
                 self.align(cx);
             }
-            Event::Stored(snapshot) => {
+            Event::Stored(first) => {
                 for number in std::mem::take(&mut self.writing) {
-                    self.queues.get_mut(&number).into_iter().for_each(|queue| queue.on_stored(cx));
+                    let cx = self.conditions(cx, number);
+                    self.queues.get_mut(&number).into_iter().for_each(|queue| queue.on_stored(cx, first));
                     self.stirred.insert(number);
                 }
                 for Waiter { caller, then, .. } in
                     self.waiters.drain(..std::mem::take(&mut self.waiters_writing))
                 {
-                    let reply = match then {
-                        Then::Reply(reply) => reply.encode(),
-                        Then::Take(number, worker, want) => {
-                            self.stirred.insert(number);
-                            let queue = self.queues.get_mut(&number);
-                            queue.map_or_else(|| Reply::Again.encode(), |queue| queue.take(cx, worker, want))
-                        }
-                    };
-                    self.outputs.push_back(Output::Respond(caller, reply));
+                    match then {
+                        Then::Reply(reply) => self.outputs.push_back(Output::Respond(caller, reply.encode())),
+                        Then::Take(take) => self.takers.push_back((caller, take)),
+                    }
                 }
+                let needed = self.trim_before.take().map(|page| page.min(first.offset));
                 // If this fails, the next snapshot's does it too.
                 let trim = |before| Op::DeleteRecords {
                     before: Some(Offset(before)),
                     deadline: cx.now + OPERATION_MAX,
                 };
                 self.outputs
-                    .extend(snapshot.map(|at| Output::Run(Task::Trim.ticket(0), Place::Ledger, trim(at))));
+                    .extend(needed.map(|at| Output::Run(Task::Trim.ticket(0), Place::Ledger, trim(at))));
             }
             Event::Superseded => {
                 Vec::from_iter(self.queues.keys().copied())
@@ -271,28 +341,42 @@ impl<C> Desk<C> {
                     .for_each(|number| self.close(cx.now, number));
                 self.dismiss(|_| true);
                 (self.stored, self.dropped, self.unwritten, self.writing) = Default::default();
-                self.renews = false;
+                (self.renews, self.trim_before) = (false, None);
             }
         }
     }
 
     /// Begins what is due, and returns when more will be.
     pub fn drive(&mut self, cx: Context) -> Option<Instant> {
-        let cx = Conditions::new(cx, self.limits);
         self.journal.poll_loaded(cx.now).into_iter().for_each(|event| self.on_event(cx, event));
         if self.waiters.front().is_some_and(|waiter| waiter.until <= cx.now) {
             self.dismiss(|waiter| waiter.until <= cx.now);
         }
         self.stirred.extend(std::iter::from_fn(|| self.timers.pop_due(cx.now)));
+        if self.takers_locating.is_none() && !self.takers.is_empty() {
+            self.takers_locating = Some(self.takers.len());
+            let op = Op::Locate { current_epoch: None, at: Locate::Earliest };
+            self.outputs.push_back(Output::Run(Task::LogStart.ticket(0), Place::Records, op));
+        }
+        let may_read = self.starved.front().is_some_and(|first| self.conditions(cx, *first).grant.may_read);
+        let served = may_read.then(|| self.starved.pop_front()).flatten();
+        self.stirred.extend(served);
         while let Some(number) = self.stirred.pop_first() {
+            let has_turn =
+                cx.budget.has_turn && served.map_or(self.starved.is_empty(), |served| served == number);
+            let cx = self.conditions(Context { budget: QueueBudget { has_turn, ..cx.budget }, ..cx }, number);
             let Some(queue) = self.queues.get_mut(&number) else { continue };
             if let Some(due) = queue.drive(cx, (&self.at.0, self.at.1), &mut self.outputs) {
                 self.timers.set_at_latest(number, due);
             }
             self.unwritten.extend(queue.wants_write().then_some(number));
-            self.bytes = self.bytes + queue.bytes(cx) - queue.counted_bytes;
-            queue.counted_bytes = queue.bytes(cx);
+            let usage = queue.usage(self.limits);
+            self.usage = self.usage + usage - std::mem::replace(&mut queue.counted, usage);
+            if queue.is_starved && !self.starved.contains(&number) {
+                self.starved.push_back(number);
+            }
         }
+        let cx = self.conditions(cx, 0);
         let has_news = !(self.unwritten.is_empty() && self.dropped.is_empty() && self.waiters.is_empty());
         if self.journal.is_idle() && (has_news || self.renews) {
             self.write(cx);
@@ -304,19 +388,40 @@ impl<C> Desk<C> {
         [self.timers.next(), self.journal.due(), deadline].into_iter().flatten().min()
     }
 
-    fn write(&mut self, cx: Conditions) {
-        let is_snapshot =
-            self.journal.wants_snapshot(cx) && self.stored.as_ref().is_some_and(BTreeMap::is_empty);
-        if is_snapshot {
-            self.unwritten.extend(self.queues.keys());
+    /// Decides whether the next write is a snapshot, after which the ledger is trimmed.
+    fn plan_snapshot(&mut self, cx: Conditions) -> bool {
+        let is_long = self.journal.wants_snapshot(cx);
+        if !(is_long || self.run_bytes_max > 0) || !self.stored.as_ref().is_some_and(BTreeMap::is_empty) {
+            return false;
         }
+        let runs = || self.queues.values().flat_map(Queue::runs);
+        let run_bytes = runs().map(|run| run.bytes).fold(0, u64::saturating_add);
+        self.run_bytes_max = self.run_bytes_max.max(run_bytes);
+        // The pages of a queue that was emptied must not stay until enough else is written.
+        if !is_long && run_bytes >= self.run_bytes_max / 2 {
+            return false;
+        }
+        self.trim_before = Some(runs().map(|run| run.oldest.offset).min().unwrap_or(u64::MAX));
+        self.run_bytes_max = run_bytes;
+        let kept_bytes = run_bytes.saturating_mul(3).saturating_add(8 * self.limits.ledger_bytes as u64);
+        let stale_bytes = self.journal.total_bytes().saturating_sub(kept_bytes);
+        self.queues.values_mut().for_each(|queue| queue.schedule.stale_bytes = stale_bytes);
+        self.unwritten.extend(self.queues.keys());
+        true
+    }
+
+    fn write(&mut self, cx: Conditions) {
+        let (is_snapshot, mut pages) = (self.plan_snapshot(cx), Vec::new());
         let mut groups = Vec::from_iter(self.dropped.drain(..).map(|name| (name, None)));
         for number in std::mem::take(&mut self.unwritten) {
             let Some(queue) = self.queues.get_mut(&number) else { continue };
             groups.extend(queue.take_change(is_snapshot).map(|change| (queue.name.clone(), Some(change))));
+            if pages.is_empty() {
+                pages = queue.schedule.take_pages();
+            }
             self.writing.push(number);
         }
         (self.waiters_writing, self.renews) = (self.waiters.len(), false);
-        self.journal.write(cx, &Write { is_snapshot, groups });
+        self.journal.write(cx, &Write { is_snapshot, groups }, pages);
     }
 }

@@ -3,18 +3,21 @@
 //! A writer begins with a claim, and then reads what lies before it. The claim's offset names its *reign*, and a reader
 //! ignores entries of a reign behind a later claim. The log needs no knowledge of this: a writer whose entry gets another
 //! offset than it expects reads what lies between, and so finds out whether it still reigns.
+//!
+//! Pages keep the log from being trimmed, so each entry names the last snapshot, and a new writer reads only from there.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_shards::batch::{self, Attributes, BatchWriter};
+use highwater_shards::batch::{self, Attributes, BatchHeader, BatchWriter};
 use highwater_shards::ids::{NodeId, Offset};
 use highwater_shards::mail::{Acks, Answer, Op, PartitionError, ReadOut};
 use highwater_shards::time::Instant;
 use serde::{Deserialize, Serialize};
 
-use crate::state::{Change, State};
+use crate::run::LedgerPosition;
+use crate::state::{Change, ChangeExtension, State};
 use crate::{BACKOFF, Conditions, OPERATION_MAX, reader};
 
 /// A writer may deliver records for so long after it sent an entry that turned out valid. Its successor waits as long.
@@ -27,6 +30,30 @@ enum Entry<'a> {
     Claim,
     /// A part of a [`Write`], which counts only with all of its parts.
     Piece { reign: u64, number: u64, node: NodeId, is_first: bool, is_last: bool, bytes: &'a [u8] },
+    /// A page of a run. Only a read of its own offset looks at it.
+    Page(&'a [u8]),
+}
+
+/// It follows an encoded [`Entry::Piece`], where older releases do not look.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct PieceTrailer {
+    /// Where the last snapshot begins that the writer knows to be valid.
+    snapshot_at: u64,
+    /// See [`LedgerPosition::bytes`].
+    total_bytes: u64,
+}
+
+/// Returns the value of a batch's record. A range that was given up as lost is a batch without records.
+fn value_of<'a>(header: &BatchHeader, batch: &'a [u8]) -> Option<&'a [u8]> {
+    let record = batch::Records::new(header, &batch[batch::HEADER_BYTES..]).next()?;
+    Some(record.ok().and_then(|record| record.value).unwrap_or_default())
+}
+
+/// Returns the page in a batch, if it is the one at `offset`.
+pub(crate) fn page_in(batch: &[u8], offset: u64) -> Option<&[u8]> {
+    let header = batch::parse_header(batch).ok().filter(|header| header.base() == Some(Offset(offset)))?;
+    let Entry::Page(page) = postcard::from_bytes(value_of(&header, batch)?).ok()? else { return None };
+    Some(page)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -35,6 +62,26 @@ pub(crate) struct Write {
     pub is_snapshot: bool,
     /// `None` drops the group.
     pub groups: Vec<(String, Option<Change>)>,
+}
+
+impl Write {
+    fn encode(&self) -> Vec<u8> {
+        let extensions = self.groups.iter().filter_map(|(_, change)| Some(&change.as_ref()?.extension));
+        let bytes = match extensions.clone().all(|extension| *extension == ChangeExtension::default()) {
+            true => postcard::to_stdvec(self),
+            false => postcard::to_stdvec(&(self, Vec::from_iter(extensions))),
+        };
+        bytes.expect("a vector takes everything")
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (mut write, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
+        let extensions: Vec<ChangeExtension> =
+            if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest).ok()? };
+        let changes = write.groups.iter_mut().filter_map(|(_, change)| change.as_mut());
+        changes.zip(extensions).for_each(|(change, extension)| change.extension = extension);
+        Some(write)
+    }
 }
 
 #[derive(Default)]
@@ -61,7 +108,7 @@ impl Replay {
         }
         self.pieces.iter_mut().for_each(|pieces| pieces.extend(bytes));
         let Some(pieces) = self.pieces.take_if(|_| is_last) else { return Some(()) };
-        let write: Write = postcard::from_bytes(&pieces).ok()?;
+        let write = Write::decode(&pieces)?;
         if write.is_snapshot {
             self.states.clear();
         }
@@ -77,6 +124,8 @@ impl Replay {
 
 enum Step {
     Claim,
+    /// Looks for the last snapshot in the entries so far before the claim.
+    Seek(u64),
     /// Reads from `expected` up to the claim.
     Load(Box<Replay>),
     /// Waits for the lease of the writer before.
@@ -89,8 +138,8 @@ enum Step {
 
 pub(crate) enum Event {
     Loaded(BTreeMap<String, State>),
-    /// The write is stored. After a snapshot, the log can be trimmed to this offset.
-    Stored(Option<u64>),
+    /// The write is stored from here on, beginning with its pages.
+    Stored(LedgerPosition),
     /// All that is in memory is void. The journal claims the log again.
     Superseded,
 }
@@ -106,9 +155,14 @@ pub(crate) struct Journal {
     expected: u64,
     /// The batches of the write under way. One is sent at a time, until it is stored.
     pieces: VecDeque<Bytes>,
-    /// When the first of them was sent last, and where the write begins if it is a snapshot.
+    /// So many pages precede the first of them, in the same append.
+    pages: u64,
+    /// When the first of them was sent last.
     sent: Instant,
-    snapshot: Option<Option<u64>>,
+    /// Where the write under way begins, once that is known.
+    first: Option<u64>,
+    is_snapshot: bool,
+    trailer: PieceTrailer,
     logged_bytes: usize,
     snapshot_bytes: usize,
     lease_until: Instant,
@@ -128,7 +182,10 @@ impl Journal {
             expected: 0,
             pieces: VecDeque::new(),
             sent: Instant::ZERO,
-            snapshot: None,
+            pages: 0,
+            first: None,
+            is_snapshot: false,
+            trailer: PieceTrailer::default(),
             logged_bytes: 0,
             snapshot_bytes: 0,
             lease_until: Instant::ZERO,
@@ -144,6 +201,10 @@ impl Journal {
         self.logged_bytes > cx.limits.ledger_bytes.max(4 * self.snapshot_bytes)
     }
 
+    pub fn total_bytes(&self) -> u64 {
+        self.trailer.total_bytes
+    }
+
     pub fn lease_left(&self, now: Instant) -> Duration {
         self.lease_until.since(now)
     }
@@ -153,23 +214,32 @@ impl Journal {
         self.is_busy = false;
     }
 
-    pub fn write(&mut self, cx: Conditions, write: &Write) {
+    pub fn write(&mut self, cx: Conditions, write: &Write, pages: Vec<Vec<u8>>) {
         assert!(self.is_idle(), "one write is under way at a time");
-        let bytes = postcard::to_stdvec(write).expect("a vector takes everything");
+        let bytes = write.encode();
+        let page_bytes: usize = pages.iter().map(Vec::len).sum();
+        let total = page_bytes + bytes.len() + (pages.len() + 1) * batch::HEADER_BYTES;
+        self.trailer.total_bytes = self.trailer.total_bytes.saturating_add(total as u64);
         let count = bytes.len().div_ceil(cx.limits.piece_bytes);
         for (at, bytes) in bytes.chunks(cx.limits.piece_bytes).enumerate() {
             self.number += 1;
             let (reign, number, node) = (self.reign, self.number, self.node);
             let entry =
                 Entry::Piece { reign, number, node, is_first: at == 0, is_last: at + 1 == count, bytes };
-            self.pieces.push_back(batch_of(cx, &entry));
+            self.pieces.push_back(batch_of(cx, &(entry, self.trailer)));
         }
         let size = self.pieces.iter().map(Bytes::len).sum();
         if write.is_snapshot {
             (self.logged_bytes, self.snapshot_bytes) = (0, size);
         }
-        self.logged_bytes += size;
-        (self.step, self.snapshot) = (Step::Append, write.is_snapshot.then_some(None));
+        // A replay passes over pages quickly.
+        self.logged_bytes += size + page_bytes / 8;
+        (self.step, self.is_snapshot, self.pages) = (Step::Append, write.is_snapshot, pages.len() as u64);
+        if !pages.is_empty() {
+            let mut batches = Vec::from_iter(pages.into_iter().map(|page| batch_of(cx, &Entry::Page(&page))));
+            batches.push(self.pieces[0].clone());
+            self.pieces[0] = batches.concat().into();
+        }
     }
 
     /// Returns when [`Self::poll_op`] or [`Self::poll_loaded`] has something that it lacks now.
@@ -187,7 +257,8 @@ impl Journal {
                 return None;
             }
             Step::Claim => append(batch_of(cx, &Entry::Claim)),
-            Step::Load(_) | Step::Check(_) => reader::read(cx, self.expected, false),
+            Step::Seek(back) => reader::read(self.reign - back, cx.limits.read_bytes, false),
+            Step::Load(_) | Step::Check(_) => reader::read(self.expected, cx.limits.read_bytes, false),
             Step::Append => {
                 self.sent = cx.now;
                 append(self.pieces[0].clone())
@@ -209,9 +280,10 @@ impl Journal {
         let result = match (answer, &self.step) {
             (Answer::Appended(Ok(at)), Step::Claim) => {
                 (self.reign, self.number, self.expected) = (at.base_offset.0, 0, at.log_start.0);
-                (self.step, self.sent) = (Step::Load(Box::default()), now);
-                Ok(self.on_progress(now))
+                self.sent = now;
+                Ok(self.seek(now, 1))
             }
+            (Answer::Read(Ok(read)), &Step::Seek(back)) => self.on_sought(now, back, &read),
             // Only an unclean election takes a log back.
             (Answer::Appended(Ok(at)), Step::Append) if at.base_offset.0 < self.expected => {
                 Ok(self.abdicate(now))
@@ -236,6 +308,34 @@ impl Journal {
         })
     }
 
+    fn seek(&mut self, now: Instant, back: u64) -> Option<Event> {
+        let is_within = back <= self.reign.saturating_sub(self.expected);
+        self.step = if is_within { Step::Seek(back) } else { Step::Load(Box::default()) };
+        self.on_progress(now)
+    }
+
+    /// Any entry will do, even a deposed writer's: an older snapshot only makes the replay longer.
+    fn on_sought(&mut self, now: Instant, back: u64, read: &ReadOut) -> Result<Option<Event>, String> {
+        if read.records.is_empty() {
+            return Err("it has no records to read yet".into());
+        }
+        let trailer_of = |batch: &Bytes| {
+            let header =
+                batch::parse_header(batch).ok().filter(|header| header.base() < Some(Offset(self.reign)))?;
+            let (entry, rest) = postcard::take_from_bytes(value_of(&header, batch)?).ok()?;
+            matches!(entry, Entry::Piece { .. })
+                .then(|| postcard::from_bytes::<PieceTrailer>(rest).unwrap_or_default())
+        };
+        let Some(trailer) = read.records.iter().rev().find_map(trailer_of) else {
+            return Ok(self.seek(now, 2 * back));
+        };
+        if trailer.snapshot_at < self.reign {
+            (self.trailer, self.expected) = (trailer, self.expected.max(trailer.snapshot_at));
+        }
+        self.step = Step::Load(Box::default());
+        Ok(self.on_progress(now))
+    }
+
     fn on_read(&mut self, now: Instant, read: &ReadOut) -> Result<Option<Event>, String> {
         let end = if let Step::Check(own) = self.step { own } else { self.reign };
         let before = self.expected;
@@ -246,10 +346,9 @@ impl Journal {
                 continue;
             }
             let unreadable = || format!("this release cannot read the entry at offset {offset}");
-            // A range that was given up as lost is a batch without records.
-            if let Some(record) = batch::Records::new(&header, &bytes[batch::HEADER_BYTES..]).next() {
-                let entry = record.ok().and_then(|record| postcard::from_bytes(record.value?).ok());
-                match (&mut self.step, entry.ok_or_else(unreadable)?) {
+            if let Some(value) = value_of(&header, bytes) {
+                match (&mut self.step, postcard::from_bytes(value).map_err(|_| unreadable())?) {
+                    (_, Entry::Page(_)) => {}
                     (Step::Load(replay), entry) => replay.apply(offset, entry).ok_or_else(unreadable)?,
                     (_, Entry::Claim) => return Ok(self.abdicate(now)),
                     _ => {}
@@ -280,11 +379,15 @@ impl Journal {
             }
             &mut Step::Check(own) if self.expected >= own => {
                 self.pieces.pop_front();
-                self.snapshot.iter_mut().for_each(|first| _ = first.get_or_insert(own));
-                (self.step, self.expected, self.lease_until) = (Step::Append, own + 1, self.sent + LEASE);
+                let first = *self.first.get_or_insert(own);
+                self.expected = own + std::mem::take(&mut self.pages) + 1;
+                (self.step, self.lease_until) = (Step::Append, self.sent + LEASE);
                 self.pieces.is_empty().then(|| {
-                    self.step = Step::Idle;
-                    Event::Stored(self.snapshot.take().flatten())
+                    (self.step, self.first) = (Step::Idle, None);
+                    if self.is_snapshot {
+                        self.trailer.snapshot_at = first;
+                    }
+                    Event::Stored(LedgerPosition { offset: first, bytes: self.trailer.total_bytes })
                 })
             }
             _ => None,
@@ -298,7 +401,7 @@ impl Journal {
     }
 }
 
-fn batch_of(cx: Conditions, entry: &Entry<'_>) -> Bytes {
+fn batch_of(cx: Conditions, entry: &impl Serialize) -> Bytes {
     let (mut batch, value) =
         (BatchWriter::default(), postcard::to_stdvec(entry).expect("a vector takes everything"));
     batch.push(cx.wall_ms, None, Some(&value), &[]);

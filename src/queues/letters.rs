@@ -4,7 +4,6 @@
 //! sends the same batch, and the topic recognises it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use highwater_shards::batch::{Attributes, BatchProducer, BatchWriter};
 use highwater_shards::ids::{PartitionId, ProducerEpoch, ProducerId, Sequence};
@@ -23,7 +22,7 @@ const COPIED_BYTES: usize = 128 << 10;
 const PREFIX: &str = "__dlq.errors.";
 
 /// The group, the topic and the partition that a letter names.
-pub(crate) type Sender<'a> = (&'a str, &'a str, u32);
+pub(crate) type Sender<'a> = (&'a str, &'a str, PartitionId);
 
 pub(crate) enum Need {
     Producer,
@@ -50,13 +49,16 @@ type Copy = (Option<Vec<u8>>, Option<Vec<u8>>, Vec<(Vec<u8>, Option<Vec<u8>>)>);
 pub(crate) struct Letters {
     step: Step,
     copies: BTreeMap<u64, Copy>,
-    /// Whether the topic has refused the outbox for its size. It then goes without copies.
+    copied_bytes: usize,
+    /// Whether the topic has refused a single letter for its size. It then goes without its copy.
     is_bare: bool,
+    /// The most letters in a batch, since the topic has refused a larger one.
+    count_max: Option<usize>,
     pub rests_until: Instant,
     pub problem: Option<String>,
 }
 
-fn copy(batch: &Arc<Batch>, at: usize) -> Copy {
+fn copy(batch: &Batch, at: usize) -> Copy {
     let (record, own) = (batch.record(at), |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec));
     // A dead letter can die again.
     let headers = record.headers().filter(|(name, _)| !name.starts_with(PREFIX.as_bytes()));
@@ -64,6 +66,14 @@ fn copy(batch: &Arc<Batch>, at: usize) -> Copy {
 }
 
 impl Letters {
+    pub fn bytes(&self) -> usize {
+        self.copied_bytes
+    }
+
+    fn drop_copies(&mut self) {
+        (self.copies, self.copied_bytes) = (BTreeMap::new(), 0);
+    }
+
     pub fn forget(&mut self) {
         self.advance(Step::Busy, Step::Idle);
     }
@@ -101,6 +111,7 @@ impl Letters {
             Some(Ok(to)) => *to,
             Some(Err(why)) => {
                 self.problem = Some(format!("its dead letters wait: {why}"));
+                self.drop_copies();
                 return None;
             }
             None => {
@@ -121,21 +132,27 @@ impl Letters {
         let mut offsets: Vec<u64> = if is_chosen {
             outbox.offsets.clone()
         } else {
-            window.dying.iter().copied().take(LETTERS_MAX).collect()
+            let count = self.count_max.unwrap_or(LETTERS_MAX).min(cx.grant.slots / 4);
+            window.dying.iter().copied().take(count).collect()
         };
         for (count, offset) in offsets.clone().into_iter().enumerate() {
             let is_lost = reader.gone.contains(&offset) || !window.dying.contains(&offset);
             if !terms.settings.copies_record || self.is_bare || is_lost || self.copies.contains_key(&offset) {
                 continue;
             }
-            let found = reader.shelf.find(offset);
-            bytes += found.map_or(0, |(batch, at)| batch.encoded(at).len());
-            if !is_chosen && count > 0 && (found.is_none() || bytes > COPIED_BYTES) {
+            let found = window.shelf.find(offset);
+            let size = found.as_ref().map_or(0, |(batch, at)| batch.encoded(*at).len());
+            bytes += size;
+            if !is_chosen
+                && count > 0
+                && (found.is_none() || bytes > COPIED_BYTES.min(cx.grant.record_bytes / 4))
+            {
                 offsets.truncate(count);
                 break;
             }
             let Some((batch, at)) = found else { return Some(Need::Record(offset)) };
-            self.copies.insert(offset, copy(batch, at));
+            self.copies.insert(offset, copy(&batch, at));
+            self.copied_bytes += size;
         }
         if !is_chosen {
             window.state.outbox.offsets = offsets;
@@ -157,7 +174,7 @@ impl Letters {
         batch: &mut BatchWriter,
         cx: Conditions,
         window: &Window,
-        (group, topic, index): Sender<'_>,
+        (group, topic, partition): Sender<'_>,
         offset: u64,
     ) {
         let slot = window.state.slots().get(&offset).copied().unwrap_or_default();
@@ -167,11 +184,12 @@ impl Letters {
         };
         let own = [
             ("topic", topic.to_owned()),
-            ("partition", index.to_string()),
+            ("partition", partition.index.0.to_string()),
             ("offset", offset.to_string()),
             ("group", group.to_owned()),
             ("delivery.count", slot.attempts.to_string()),
             ("message", message.to_owned()),
+            ("topic.id", format!("{:032x}", partition.topic.0)),
         ];
         let own = own.map(|(name, value)| (format!("{PREFIX}{name}").into_bytes(), Some(value.into_bytes())));
         let none = Copy::default();
@@ -187,7 +205,9 @@ impl Letters {
             reader.gone.remove(&offset);
             window.dying.remove(&offset).then(|| window.finish(offset));
         }
-        *self = Self::default();
+        let count_max =
+            self.count_max.map(|count| count + count / 4 + 1).filter(|count| *count < LETTERS_MAX);
+        *self = Self { count_max, ..Self::default() };
     }
 
     pub fn on_producer(
@@ -214,7 +234,9 @@ impl Letters {
     ) {
         match error {
             None => return self.finish(window, reader),
-            Some(PartitionError::BatchTooLarge) => (self.is_bare, self.copies) = (true, BTreeMap::new()),
+            Some(PartitionError::BatchTooLarge) if !self.is_bare => return self.shorten(window),
+            // Not even that fits. Once the operator has raised the limit, the copy may fit too.
+            Some(PartitionError::BatchTooLarge) => self.is_bare = false,
             // The topic has lost records, or forgotten the producer.
             Some(PartitionError::OutOfOrderSequence) => window.state.outbox.producer = None,
             Some(_) => {}
@@ -222,7 +244,20 @@ impl Letters {
         self.fail(cx, error.map(|error| error.to_string()));
     }
 
+    /// Halves a batch that was refused for its size, so that only a letter that is too large by itself loses its copy.
+    fn shorten(&mut self, window: &mut Window) {
+        let offsets = &mut window.state.outbox.offsets;
+        self.drop_copies();
+        if offsets.len() == 1 {
+            (self.step, self.is_bare) = (Step::Idle, true);
+            return;
+        }
+        offsets.truncate(*self.count_max.insert(offsets.len() / 2));
+        self.store(window);
+    }
+
     fn fail(&mut self, cx: Conditions, why: Option<String>) {
+        self.drop_copies();
         (self.step, self.rests_until) = (Step::Idle, cx.now + 4 * BACKOFF);
         self.problem = why.map(|why| format!("its dead letters wait: {why}"));
     }

@@ -10,17 +10,24 @@
 //! | A deposed leader does not take its shorter log for a loss of records. | A state names the highest leader epoch that has stored it. |
 //! | The limit of deliveries and the order by key survive elections. | A record returns, or lets its key go on, only after that was written (`window`). |
 //! | A dead letter is written once. | Its producer and sequence are in the ledger before it is sent (`letters`). |
+//! | Waiting records hold up no others. | They leave memory for sorted runs in the ledger, and have slots of their own to return to (`schedule`). |
+//! | Nothing below the log's start is delivered. | The start is looked up after a worker has asked, and before it gets records (`desk`). |
 //!
 //! Locks are not stored. A new leader delivers again what was in flight.
 
 #![cfg_attr(not(internals), doc(hidden))]
 
+mod budget;
 mod desk;
+mod eviction;
 mod journal;
 mod letters;
 mod limits;
+mod merge;
 mod queue;
 mod reader;
+mod run;
+mod schedule;
 mod shelf;
 mod state;
 #[cfg(test)]
@@ -38,6 +45,8 @@ use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::Op;
 use highwater_shards::time::Instant;
 
+use self::budget::MemoryGrant;
+pub use self::budget::{QueueBudget, QueueUsage};
 pub use self::desk::Desk;
 pub use self::limits::Limits;
 
@@ -55,29 +64,29 @@ pub struct Context {
     pub wall_ms: i64,
     /// Whether the node's lease holds.
     pub may_lead: bool,
-    /// Whether the core's memory for queues is used up. Queues then keep only what they need to go on.
-    pub is_tight: bool,
+    /// The core's memory for queues.
+    pub budget: QueueBudget,
 }
 
-/// A [`Context`] with the limits of the desk.
+/// A [`Context`] as one queue sees it.
 #[derive(Clone, Copy, Debug)]
 struct Conditions {
     now: Instant,
     wall_ms: i64,
     may_lead: bool,
-    is_tight: bool,
+    grant: MemoryGrant,
     limits: &'static Limits,
 }
 
-impl Conditions {
-    fn new(Context { now, wall_ms, may_lead, is_tight }: Context, limits: &'static Limits) -> Self {
-        Self { now, wall_ms, may_lead, is_tight, limits }
-    }
-
-    /// Returns the most slots, and the most deferred ranges, that a queue may read up to now.
-    fn slots_max(self) -> usize {
-        if self.is_tight { self.limits.slots_max / 64 + 1 } else { self.limits.slots_max }
-    }
+/// Whether the ledger may hold pages, which older releases cannot read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Paging {
+    /// A node is too old. Delayed records are kept as deferred ranges.
+    Unsupported,
+    /// It may once the feature level is raised; see [`Output::EnablePaging`].
+    Supported,
+    /// It may.
+    Enabled,
 }
 
 /// What the metadata says of one group in the partition.
@@ -91,6 +100,10 @@ pub struct Terms {
     pub settings: ShareSettings,
     /// The partition that takes its dead letters, or why none does. `None` if it wants none.
     pub letters_to: Option<Result<PartitionId, String>>,
+    /// See [`Paging`].
+    pub paging: Paging,
+    /// Whether the topic is compacted. Pages then hold no copies, which would outlive their records.
+    pub is_compacted: bool,
 }
 
 /// Where an operation runs.
@@ -113,6 +126,10 @@ pub enum Output<C> {
     Run(u32, Place, Op),
     /// Gets a new producer id for [`Desk::on_producer`].
     NewProducer(u32),
+    /// Raises the cluster's feature level. It is repeated until the terms say [`Paging::Enabled`].
+    EnablePaging,
+    /// Tells the operator these words about this group.
+    Warn(String, String),
 }
 
 /// What an operation is for. A queue has at most one of each under way, so this and its number make a ticket.
@@ -125,12 +142,25 @@ enum Task {
     Lookup,
     Probe,
     Letters,
+    LogStart,
+    Recall,
+    Merge,
 }
 
 impl Task {
-    const ALL: [Self; 7] =
-        [Self::Journal, Self::Trim, Self::Locate, Self::Tail, Self::Lookup, Self::Probe, Self::Letters];
-    const BITS: u32 = 3;
+    const ALL: [Self; 10] = [
+        Self::Journal,
+        Self::Trim,
+        Self::Locate,
+        Self::Tail,
+        Self::Lookup,
+        Self::Probe,
+        Self::Letters,
+        Self::LogStart,
+        Self::Recall,
+        Self::Merge,
+    ];
+    const BITS: u32 = 4;
 
     fn ticket(self, queue: u32) -> u32 {
         queue << Self::BITS | self as u32

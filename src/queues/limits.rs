@@ -7,7 +7,16 @@ pub struct Limits {
     pub(crate) slots_max: usize,
     pub(crate) read_bytes: usize,
     pub(crate) shelf_bytes: usize,
-    /// A record gets a slot at most twice so long before its time.
+    /// A record that is due within this time stays in memory, or returns there.
+    pub(crate) near_ms: i64,
+    pub(crate) page_bytes: usize,
+    /// The pages that go with one write to the ledger.
+    pub(crate) step_bytes: usize,
+    /// So many runs are merged at once.
+    pub(crate) fan_in: usize,
+    /// Whether it writes pages where the cluster allows them.
+    pub has_pages: bool,
+    /// A record of a deferred range gets a slot at most twice so long before its time.
     pub(crate) ahead_ms: i64,
     /// Deferred ranges are joined up to so many offsets.
     pub(crate) range_offsets: u64,
@@ -23,6 +32,11 @@ impl Limits {
         slots_max: 1 << 16,
         read_bytes: 256 << 10,
         shelf_bytes: 8 << 20,
+        near_ms: 250,
+        page_bytes: 16 << 10,
+        step_bytes: 256 << 10,
+        fan_in: 16,
+        has_pages: true,
         ahead_ms: 15_000,
         range_offsets: 4096,
         piece_bytes: 128 << 10,
@@ -34,11 +48,24 @@ impl Limits {
         slots_max: 64,
         read_bytes: 512,
         shelf_bytes: 4 << 10,
+        near_ms: 40,
+        page_bytes: 192,
+        step_bytes: 384,
+        fan_in: 2,
+        has_pages: true,
         ahead_ms: 1500,
         range_offsets: 16,
         piece_bytes: 96,
         ledger_bytes: 4 << 10,
     };
+
+    /// For a test of what a node does in a cluster with older releases.
+    pub const SMALL_WITHOUT_PAGES: Self = Self { has_pages: false, ..Self::SMALL };
+
+    /// Returns the size of the largest record that is copied into a page.
+    pub(crate) fn copy_bytes(&self) -> usize {
+        self.page_bytes / 2
+    }
 
     /// Returns how much is decompressed in one turn, unless a single batch is larger.
     pub(crate) fn turn_bytes(&self) -> usize {

@@ -1,4 +1,4 @@
-//! One share group in one partition. It ties the window, the reader, the workers and the dead letters together.
+//! One share group in one partition. It ties the window, the reader, the schedule, the workers and the dead letters together.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,23 +7,32 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater_metadata::group_config::Reset;
 use highwater_shards::batch;
+use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::{Answer, Locate, Op};
 use highwater_shards::time::Instant;
 
 use crate::letters::{Letters, Need};
 use crate::reader::{self, Reader};
+use crate::run::{LedgerPosition, SortedRun};
+use crate::schedule::Schedule;
 use crate::shelf::Batch;
 use crate::state::{Change, State};
 use crate::window::Window;
-use crate::wire::{Acquired, Reply, Status, Verdict, Want};
+use crate::wire::{Acquired, Expiry, Reply, Status, Verdict, Want};
 use crate::workers::Workers;
-use crate::{BACKOFF, Conditions, Output, Place, Task, Terms};
+use crate::{BACKOFF, Conditions, Limits, Output, Paging, Place, QueueUsage, Task, Terms};
 
 /// The least time between two looks at all locks and watches.
 const SWEEP_MIN: Duration = Duration::from_millis(20);
 /// The wall clock can jump, so a time that is read from it is checked this often.
 const CLOCK_MAX: Duration = Duration::from_secs(1);
 const WATCH_MAX: Duration = Duration::from_secs(60);
+/// Workers have so long to take records that were read, before those may have to make room for other queues.
+const SHELF_MIN: Duration = Duration::from_millis(250);
+/// The least time between two warnings, or two requests to enable paging.
+const NOTICE_MIN: Duration = Duration::from_secs(5);
+/// For so long, the status names expired records as a problem.
+const EXPIRY_SHOWN: Duration = Duration::from_secs(600);
 
 type Outputs<C> = VecDeque<Output<C>>;
 
@@ -45,21 +54,29 @@ pub(crate) struct Queue<C> {
     stage: Stage,
     window: Window,
     reader: Reader,
+    pub schedule: Schedule,
     workers: Workers<C>,
     letters: Letters,
-    /// Those who wait for the status, and whether its read is under way.
+    /// Those who wait for the status, and the offset of its read under way.
     describers: Vec<C>,
-    is_probing: bool,
+    probe: Option<u64>,
     /// An offset that was the start, and its timestamp. It saves reading a batch for each status.
     oldest: Option<(u64, i64)>,
     sweep_at: Option<Instant>,
-    /// While ready records are read again, the last of them and when that began. Records that come due wait for the next
-    /// round, or else those at low offsets would take all reads, a few at a time.
-    round: Option<(u64, Instant)>,
-    /// Rounds take at most a third of the time.
-    next_round: Instant,
+    /// Whether records were read since the shelf was last fitted to the grant, and when it is fitted again.
+    has_read: bool,
+    fit_at: Instant,
+    /// Whether the shelf was emptied for other queues. It is filled again only when a worker asks.
+    has_yielded: bool,
+    /// Whether a read waits for memory.
+    pub is_starved: bool,
+    /// When it may warn again, and ask again to enable paging.
+    warns_from: Instant,
+    asks_from: Instant,
+    /// What has expired lately, and until when that is shown.
+    recent_expiry: (Expiry, Instant),
     /// What the desk has counted for it.
-    pub counted_bytes: usize,
+    pub counted: QueueUsage,
 }
 
 impl<C> Queue<C> {
@@ -85,17 +102,34 @@ impl<C> Queue<C> {
             workers: Workers::new(),
             letters: Letters::default(),
             describers: Vec::new(),
-            is_probing: false,
+            probe: None,
             oldest: None,
             sweep_at: None,
-            round: None,
-            next_round: Instant::ZERO,
-            counted_bytes: 0,
+            schedule: Schedule::default(),
+            has_read: false,
+            fit_at: Instant::ZERO,
+            has_yielded: false,
+            is_starved: false,
+            warns_from: Instant::ZERO,
+            asks_from: Instant::ZERO,
+            recent_expiry: Default::default(),
+            counted: QueueUsage::default(),
         }
     }
 
-    pub fn bytes(&self, cx: Conditions) -> usize {
-        self.window.bytes() + self.reader.bytes(cx)
+    pub fn usage(&self, limits: &Limits) -> QueueUsage {
+        QueueUsage {
+            queues: 1,
+            slot_bytes: self.window.bytes(),
+            record_bytes: self.window.shelf.bytes()
+                + self.reader.bytes(limits)
+                + self.schedule.read_bytes(limits),
+            page_bytes: self.schedule.page_bytes(limits) + self.letters.bytes(),
+        }
+    }
+
+    pub fn runs(&self) -> impl Iterator<Item = &SortedRun> {
+        self.window.state.runs().values()
     }
 
     pub fn is_open(&self) -> bool {
@@ -103,7 +137,7 @@ impl<C> Queue<C> {
     }
 
     pub fn wants_write(&self) -> bool {
-        self.window.wants_write || self.stage == Stage::Unwritten
+        self.window.wants_write || self.stage == Stage::Unwritten || self.schedule.has_pages()
     }
 
     pub fn take_change(&mut self, is_whole: bool) -> Option<Change> {
@@ -117,12 +151,13 @@ impl<C> Queue<C> {
         Some(self.window.state.take_change(is_whole))
     }
 
-    pub fn on_stored(&mut self, cx: Conditions) {
+    pub fn on_stored(&mut self, cx: Conditions, first: LedgerPosition) {
         if self.stage == Stage::Writing {
             self.stage = Stage::Open;
         }
         self.window.on_stored(cx);
         self.letters.on_stored();
+        self.schedule.on_stored(cx, &mut self.window, first);
     }
 
     /// Ends all watches, and gives up the answers to all operations.
@@ -133,38 +168,51 @@ impl<C> Queue<C> {
         if let Stage::Locating(at) = self.stage {
             self.stage = Stage::Unplaced(at);
         }
-        self.is_probing = false;
+        self.probe = None;
+        self.schedule.forget();
         self.reader.forget();
         self.letters.forget();
     }
 
     pub fn can_deliver(&self) -> bool {
-        self.window.ready.first().is_some_and(|offset| self.reader.shelf.find(*offset).is_some())
+        self.window.ready.first().is_some_and(|offset| self.window.shelf.has(*offset))
+    }
+
+    pub fn on_log_start(&mut self, start: u64) {
+        self.reader.on_log_start(&mut self.window, start);
     }
 
     fn sweep_by(&mut self, at: Instant) {
         self.sweep_at = Some(self.sweep_at.map_or(at, |set| set.min(at)));
     }
 
-    pub fn take(&mut self, cx: Conditions, worker: u64, want: Want) -> Bytes {
+    /// The worker cannot use records below `from` in this response.
+    pub fn take(&mut self, cx: Conditions, worker: u64, want: Want, from: u64) -> Bytes {
+        self.has_yielded &= want.records == 0;
         let Self { window, reader, terms: Terms { settings, .. }, .. } = self;
         let supply = window.ready.len() + reader.log.end.saturating_sub(window.state.next) as usize;
         let count = self.workers.allow(cx.now, window, settings, worker, supply).min(want.records as usize);
         let (mut acquired, mut records, mut is_alone) = (Vec::<Acquired>::new(), Vec::new(), false);
-        let (mut batch, mut positions, mut taken, mut bytes) = (None::<&Arc<Batch>>, Vec::new(), 0, 0);
+        let (mut batch, mut positions, mut taken, mut bytes) = (None::<Arc<Batch>>, Vec::new(), 0, 0);
         let until = cx.now + settings.lock;
         while taken < count && !is_alone {
             let Some(&offset) = window.ready.first() else { break };
-            let known = batch.and_then(|batch| Some((batch, batch.position(offset)?)));
-            let Some((found, at)) = known.or_else(|| reader.shelf.find(offset)) else { break };
+            let known = batch.as_ref().and_then(|batch| Some((batch, batch.position(offset)?)));
+            let other = known.is_none().then(|| window.shelf.find(offset)).flatten();
+            let Some((found, at)) = known.or(other.as_ref().map(|(batch, at)| (batch, *at))) else {
+                // An unreadable copy must not keep the record from being read again.
+                window.shelf.remove_copy(offset);
+                break;
+            };
             let count = window.state.slots()[&offset].attempts + 1;
             // A record that kills its worker must not take others with it.
             let is_last = count >= settings.deliveries_max && count > 2;
             bytes += found.encoded(at).len() + if known.is_none() { batch::HEADER_BYTES } else { 0 };
-            if (taken > 0 || want.has_company) && (is_last || bytes > want.bytes as usize) {
+            if (taken > 0 || want.has_company) && (is_last || bytes > want.bytes as usize || offset < from) {
+                is_alone = taken == 0;
                 break;
             }
-            if known.is_none() {
+            if let Some((found, _)) = other {
                 batch.replace(found).inspect(|full| full.put(&mut records, &std::mem::take(&mut positions)));
             }
             positions.push(at);
@@ -185,6 +233,7 @@ impl<C> Queue<C> {
 
     pub fn watch(&mut self, cx: Conditions, worker: u64, wait_ms: u32, caller: C, out: &mut Outputs<C>) {
         let until = cx.now + WATCH_MAX.min(Duration::from_millis(wait_ms.into()));
+        self.has_yielded = false;
         let earlier = self.workers.watch(cx.now, worker, until, caller);
         out.extend(earlier.map(|caller| Output::Respond(caller, Reply::Done.encode())));
         self.sweep_by(until);
@@ -211,7 +260,7 @@ impl<C> Queue<C> {
     pub fn revive(&mut self, cx: Conditions, offsets: &[u64]) -> Result<u32, Reply> {
         let state = &self.window.state;
         let is_dying = |offset| state.slots().get(offset).is_some_and(|slot| slot.death.is_some());
-        if cx.is_tight
+        if state.slots().len() >= cx.grant.slots
             || state.slots().len() + offsets.len() > cx.limits.slots_max
             || offsets.iter().any(is_dying)
         {
@@ -235,9 +284,12 @@ impl<C> Queue<C> {
         out: &mut Outputs<C>,
     ) {
         let Self { window, reader, .. } = self;
+        self.has_read |=
+            matches!((task, &answer), (Task::Tail | Task::Lookup | Task::Recall, Answer::Read(_)));
         match (task, answer, self.stage) {
+            (Task::Recall | Task::Merge, answer, _) => self.schedule.on_read(cx, window, task, answer),
             (Task::Tail, answer, _) => reader.on_tail(cx, window, answer),
-            (Task::Lookup, answer, _) => reader.on_lookup(cx, window, &self.terms.settings, answer),
+            (Task::Lookup, answer, _) => reader.on_lookup(cx, window, &self.terms, answer),
             (Task::Letters, Answer::Appended(sent), _) => {
                 self.letters.on_sent(cx, (window, reader), sent.err())
             }
@@ -250,13 +302,12 @@ impl<C> Queue<C> {
                 (self.stage, reader.rests_until) = (Stage::Unplaced(at), cx.now + BACKOFF);
             }
             (Task::Probe, Answer::Read(read), _) => {
-                let (before, read) = (window.state.start(), reader.note(cx, window, read));
-                self.is_probing = false;
+                let Some(before) = self.probe.take() else { return };
+                let read = reader.note(cx, window, before, read);
                 // If retention has passed the start, the new one is read.
                 if read.is_some() || window.state.start() == before {
                     let first = read.and_then(|read| batch::parse_header(read.records.first()?).ok());
-                    self.oldest =
-                        first.map(|header| (window.state.start(), header.timestamp_ms(0))).or(self.oldest);
+                    self.oldest = first.map(|header| (before, header.timestamp_ms(0))).or(self.oldest);
                     let status = Reply::Status(Box::new(self.status(cx, problem))).encode();
                     out.extend(
                         self.describers.drain(..).map(|caller| Output::Respond(caller, status.clone())),
@@ -269,7 +320,7 @@ impl<C> Queue<C> {
 
     fn oldest_ms(&self) -> Option<i64> {
         let start = self.window.state.start();
-        let shelved = self.reader.shelf.find(start);
+        let shelved = self.window.shelf.find(start);
         let exact = shelved.map(|(batch, at)| batch.header.timestamp_ms(batch.record(at).timestamp_delta_ms));
         exact.or(self.oldest.filter(|(offset, _)| *offset == start).map(|(_, ms)| ms))
     }
@@ -278,29 +329,46 @@ impl<C> Queue<C> {
         let (window, state) = (&self.window, &self.window.state);
         let tried = state.slots().iter().filter(|(_, slot)| slot.attempts > 0 && slot.death.is_none());
         let deferred: u64 = state.deferred().values().map(|range| range.count).sum();
-        let lag = state.slots().len() as u64 + deferred + self.reader.log.end.saturating_sub(state.next);
-        let full = (state.slots().len() >= cx.limits.slots_max).then(|| {
+        let unslotted = deferred + state.parked(false) + state.parked(true);
+        let lag = state.slots().len() as u64 + unslotted + self.reader.log.end.saturating_sub(state.next);
+        let full = (state.slots().len() >= cx.grant.slots && window.ready.is_empty()).then(|| {
             format!(
-                "{} records wait for their key, their time or their dead letter, so it reads no more",
-                cx.limits.slots_max
+                "it has memory for {} unfinished records, so it reads no more until some finish",
+                cx.grant.slots
             )
         });
+        let ((delayed, dying), mut expired) = (window.delayed_and_dying(), self.shown_expiry(cx));
+        expired.add(window.unreported);
+        let of_reads = self
+            .schedule
+            .problem
+            .as_ref()
+            .filter(|_| !state.runs().is_empty())
+            .or(self.reader.problem.as_ref());
         let of_letters = self.letters.problem.as_ref().filter(|_| !window.dying.is_empty());
         Status {
             start: state.start(),
             lag,
             in_flight: window.held() as u64,
-            delayed: window.delayed(),
+            delayed,
             retried: tried.clone().count() as u64,
-            dying: window.dying.len() as u64,
+            dying,
             most_tried: tried
                 .rev()
                 .map(|(offset, slot)| (*offset, slot.attempts))
                 .max_by_key(|(_, count)| *count),
             oldest_ms: self.oldest_ms().filter(|_| lag > 0),
             counts: window.counts,
-            problem: of_journal.or(self.reader.problem.as_ref()).or(of_letters).cloned().or(full),
+            problem: (of_journal.or(of_reads).or(of_letters).cloned())
+                .or(full)
+                .or_else(|| (expired.count > 0).then(|| expired.to_string())),
+            expired: state.expired,
         }
+    }
+
+    fn shown_expiry(&self, cx: Conditions) -> Expiry {
+        let (expired, until) = self.recent_expiry;
+        if cx.now < until { expired } else { Expiry::default() }
     }
 
     fn run(&self, task: Task, op: Op) -> Output<C> {
@@ -308,7 +376,12 @@ impl<C> Queue<C> {
     }
 
     /// Begins what is due, and returns when more will be. `at` is the topic and the partition.
-    pub fn drive(&mut self, cx: Conditions, at: (&str, u32), out: &mut Outputs<C>) -> Option<Instant> {
+    pub fn drive(
+        &mut self,
+        cx: Conditions,
+        at: (&str, PartitionId),
+        out: &mut Outputs<C>,
+    ) -> Option<Instant> {
         let stored = &mut self.window.state.leader_epoch;
         *stored = self.terms.leader_epoch.max(*stored);
         self.window.is_outranked = *stored > self.terms.leader_epoch;
@@ -329,20 +402,27 @@ impl<C> Queue<C> {
             let workers = self.workers.sweep(cx.now, &self.window, false, end);
             self.sweep_at = locks.into_iter().chain(workers).min().map(|at| at.max(cx.now + SWEEP_MIN));
         }
-        let is_wanted = !self.workers.is_empty();
-        let is_over = |end: u64| !is_wanted || self.window.ready.first().is_none_or(|first| *first > end);
-        if let Some((_, began)) = self.round.take_if(|(end, _)| is_over(*end)) {
-            self.next_round = cx.now + CLOCK_MAX.min(2 * cx.now.since(began));
-        }
-        let resting_ms =
-            (self.round.is_none() && cx.now >= self.next_round).then(|| self.window.wake(cx)).flatten();
-        let due_ms = resting_ms.into_iter().chain(self.window.next_deferred().map(|(ms, _)| ms));
+        let is_wanted = !self.workers.is_empty() && (!self.has_yielded || self.workers.are_waiting());
+        self.is_starved = false;
+        self.recover_lost_run(out);
+        self.window.wake(cx);
+        let missing = self.write_letters(cx, at, out);
+        let unpacked = if is_wanted { self.reader.admit(cx, &mut self.window, &self.terms) } else { 0 };
+        self.has_read |= unpacked > 0;
+        let parking_at = self.park(cx, out);
+        let fit_at = self.fit(cx);
+        let is_wanted = is_wanted && (!self.has_yielded || self.workers.are_waiting());
+        let recall_ms = self.read_pages(cx, is_wanted, out);
+        self.read_records(cx, (missing, is_wanted), out);
+        // What was just admitted may be due first.
+        let resting_ms = self.window.wake(cx);
+        let due_ms =
+            [resting_ms, recall_ms, self.window.next_deferred().map(|(ms, _)| ms)].into_iter().flatten();
         let wait = |due_ms: i64| CLOCK_MAX.min(Duration::from_millis(due_ms.abs_diff(cx.wall_ms)));
         let due = due_ms
             .filter(|due_ms| is_wanted && *due_ms > cx.wall_ms)
             .min()
             .map(|due_ms| cx.now + wait(due_ms));
-        let has_more = self.read(cx, at, is_wanted, out);
         let mut woken = None;
         while self.can_deliver() && woken.is_none() {
             match self.workers.wake(cx.now, &self.window, &self.terms.settings) {
@@ -350,49 +430,150 @@ impl<C> Queue<C> {
                 Err(again) => woken = Some(again),
             }
         }
-        let resting = [self.reader.rests_until, self.letters.rests_until, self.next_round].map(rests);
-        [self.sweep_at, due, woken.flatten(), has_more.then_some(cx.now)]
-            .into_iter()
-            .chain(resting)
-            .flatten()
-            .min()
+        let resting =
+            [self.reader.rests_until, self.letters.rests_until, self.schedule.rests_until].map(rests);
+        let has_more = is_wanted && self.reader.can_admit(cx, &self.window, &self.terms);
+        let retry_at = std::mem::take(&mut self.schedule.lacks_memory).then(|| cx.now + BACKOFF);
+        // Nothing tells a queue that its grant has grown.
+        let is_full = is_wanted && self.window.state.slots().len() >= cx.grant.slots;
+        let retry_at = retry_at.or(is_full.then(|| cx.now + SHELF_MIN));
+        let warn_at = self.warn_of_expiry(cx, out);
+        [
+            self.sweep_at,
+            due,
+            woken.flatten(),
+            has_more.then_some(cx.now),
+            parking_at,
+            fit_at,
+            retry_at,
+            warn_at,
+        ]
+        .into_iter()
+        .chain(resting)
+        .flatten()
+        .min()
     }
 
-    /// Returns whether more can be admitted in the next turn.
-    fn read(
+    /// The topic still has the records of a lost page, so they are found again, at the price of repeating others.
+    fn recover_lost_run(&mut self, out: &mut Outputs<C>) {
+        let state = &mut self.window.state;
+        let Some((&id, run)) = self.schedule.lost.take().and_then(|id| state.runs().get_key_value(&id))
+        else {
+            return;
+        };
+        let from = run.offsets.start.max(state.log_start).min(state.next);
+        state.put_run(id, None);
+        self.reader.rewind(&mut self.window, from);
+        let words =
+            format!("the ledger has lost waiting records, so all from offset {from} on are delivered again");
+        out.push_back(Output::Warn(self.name.clone(), words));
+    }
+
+    fn warn_of_expiry(&mut self, cx: Conditions, out: &mut Outputs<C>) -> Option<Instant> {
+        if self.window.unreported.count == 0 {
+            return None;
+        }
+        if cx.now < self.warns_from {
+            return Some(self.warns_from);
+        }
+        let (new, mut shown) = (std::mem::take(&mut self.window.unreported), self.shown_expiry(cx));
+        shown.add(new);
+        (self.recent_expiry, self.warns_from) = ((shown, cx.now + EXPIRY_SHOWN), cx.now + NOTICE_MIN);
+        out.push_back(Output::Warn(self.name.clone(), new.to_string()));
+        None
+    }
+
+    /// Returns the record that the letters need from the log.
+    fn write_letters(
         &mut self,
         cx: Conditions,
-        (topic, index): (&str, u32),
-        is_wanted: bool,
+        (topic, partition): (&str, PartitionId),
         out: &mut Outputs<C>,
-    ) -> bool {
-        let wants_record = !self.describers.is_empty() && self.oldest_ms().is_none();
+    ) -> Option<u64> {
         let Self { window, reader, terms, .. } = self;
-        let (ticket, mut missing) = (Task::Letters.ticket(self.number), None);
-        match self.letters.poll(cx, (window, reader), terms, (&self.name, topic, index)) {
-            Some(Need::Producer) => out.push_back(Output::NewProducer(ticket)),
-            Some(Need::Send(to, op)) => out.push_back(Output::Run(ticket, Place::Letters(to), op)),
-            Some(Need::Record(offset)) => missing = Some(offset),
-            None if !is_wanted => reader.clear(),
-            None => {}
+        let ticket = Task::Letters.ticket(self.number);
+        match self.letters.poll(cx, (window, reader), terms, (&self.name, topic, partition))? {
+            Need::Producer => out.push_back(Output::NewProducer(ticket)),
+            Need::Send(to, op) => out.push_back(Output::Run(ticket, Place::Letters(to), op)),
+            Need::Record(offset) => return Some(offset),
         }
-        let has_more = is_wanted && reader.admit(cx, window, &terms.settings);
+        None
+    }
+
+    /// Returns when to ask again for paging.
+    fn park(&mut self, cx: Conditions, out: &mut Outputs<C>) -> Option<Instant> {
+        Schedule::wants_to_park(cx, &self.window, self.letters.problem.is_some()).then_some(())?;
+        match self.terms.paging {
+            Paging::Enabled => self.schedule.park(cx, &mut self.window, &self.terms),
+            Paging::Supported if cx.now >= self.asks_from => {
+                self.asks_from = cx.now + NOTICE_MIN;
+                out.push_back(Output::EnablePaging);
+            }
+            Paging::Supported | Paging::Unsupported => {}
+        }
+        (self.terms.paging == Paging::Supported).then_some(self.asks_from)
+    }
+
+    /// Keeps the shelf within the grant, which shrinks when other queues grow. Returns when to look again.
+    fn fit(&mut self, cx: Conditions) -> Option<Instant> {
+        let has_read = std::mem::take(&mut self.has_read);
+        if self.window.shelf.bytes() + self.reader.ahead_bytes() == 0 {
+            return None;
+        }
+        if has_read || cx.now >= self.fit_at {
+            self.reader.fit(cx, &mut self.window, &self.terms.settings, None);
+            self.fit_at = cx.now + SHELF_MIN;
+            let is_in_the_way = cx.grant.is_tight && self.window.shelf.bytes() > cx.grant.record_bytes;
+            self.has_yielded = !has_read && (is_in_the_way || self.workers.is_empty());
+            if self.has_yielded {
+                self.reader.clear(&mut self.window);
+            }
+        }
+        Some(self.fit_at)
+    }
+
+    /// Whether a read may begin now. If not, the queue waits for its turn.
+    fn may_read(&mut self, cx: Conditions) -> bool {
+        self.is_starved = !cx.grant.may_read;
+        cx.grant.may_read
+    }
+
+    /// Returns when the next page is to be read.
+    fn read_pages(&mut self, cx: Conditions, is_wanted: bool, out: &mut Outputs<C>) -> Option<i64> {
+        let merge = self.schedule.poll_merge(cx, &mut self.window);
+        out.extend(merge.map(|op| Output::Run(Task::Merge.ticket(self.number), Place::Ledger, op)));
+        let (due_ms, run) = self.schedule.next_recall(cx, &self.window, is_wanted)?;
+        if due_ms <= cx.wall_ms && cx.now >= self.schedule.rests_until && self.may_read(cx) {
+            let op = self.schedule.begin_recall(&self.window, run);
+            out.push_back(Output::Run(Task::Recall.ticket(self.number), Place::Ledger, op));
+        }
+        Some(due_ms)
+    }
+
+    fn read_records(
+        &mut self,
+        cx: Conditions,
+        (missing, is_wanted): (Option<u64>, bool),
+        out: &mut Outputs<C>,
+    ) {
         let unshelved =
-            window.ready.first().filter(|offset| is_wanted && reader.shelf.find(**offset).is_none());
-        self.round = self.round.or(unshelved.and(window.ready.last()).map(|last| (*last, cx.now)));
+            self.window.ready.first().copied().filter(|offset| is_wanted && !self.window.shelf.has(*offset));
         let lookup =
-            reader.poll_lookup(cx, window, &terms.settings, (missing.or(unshelved.copied()), is_wanted));
-        let tail = is_wanted.then(|| reader.poll_tail(cx, window, &terms.settings)).flatten();
-        let probe =
-            (!self.describers.is_empty() && !std::mem::replace(&mut self.is_probing, true)).then(|| {
-                let mut op = reader::read(cx, window.state.start(), false);
-                if let Op::Read { bytes_max, first_batch_whole, .. } = &mut op {
-                    (*bytes_max, *first_batch_whole) = (1, wants_record);
-                }
-                reader::isolated(op, &terms.settings)
-            });
-        let ops = [(Task::Lookup, lookup), (Task::Tail, tail), (Task::Probe, probe)];
-        out.extend(ops.into_iter().filter_map(|(task, op)| Some(self.run(task, op?))));
-        has_more
+            self.reader.next_lookup(cx, &self.window, &self.terms, (missing.or(unshelved), is_wanted));
+        if let Some(lookup) = lookup.filter(|_| self.may_read(cx)) {
+            let op = self.reader.begin_lookup(cx, &self.window, &self.terms.settings, lookup);
+            out.push_back(self.run(Task::Lookup, op));
+        }
+        if is_wanted && self.reader.wants_tail(cx, &self.window, &self.terms) && self.may_read(cx) {
+            let op = self.reader.begin_tail(cx, &self.window, &self.terms.settings);
+            out.push_back(self.run(Task::Tail, op));
+        }
+        if !self.describers.is_empty() && self.probe.is_none() {
+            let mut op = reader::read(*self.probe.insert(self.window.state.start()), 1, false);
+            if let Op::Read { first_batch_whole, .. } = &mut op {
+                *first_batch_whole = self.oldest_ms().is_none();
+            }
+            out.push_back(self.run(Task::Probe, reader::isolated(op, &self.terms.settings)));
+        }
     }
 }

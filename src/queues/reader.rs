@@ -11,18 +11,20 @@ use highwater_shards::mail::{Answer, Op, PartitionError, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::ledger::CommittedFilter;
 
+use crate::eviction::{self, Eviction};
 use crate::shelf::{Batch, Shelf};
 use crate::state::{Deferred, Slot};
 use crate::window::Window;
-use crate::{BACKOFF, Conditions, hash};
+use crate::wire::Expiry;
+use crate::{BACKOFF, Conditions, Limits, Paging, Terms, hash};
 
-pub(crate) fn read(cx: Conditions, offset: u64, watches: bool) -> Op {
+pub(crate) fn read(offset: u64, bytes_max: usize, watches: bool) -> Op {
     Op::Read {
         from_follower: false,
         nearer: Vec::new(),
         current_epoch: None,
         offset: Offset(offset),
-        bytes_max: cx.limits.read_bytes as u32,
+        bytes_max: bytes_max as u32,
         first_batch_whole: true,
         watch_below_bytes: watches.into(),
     }
@@ -52,24 +54,27 @@ fn due_ms(record: &Record<'_>) -> i64 {
 enum Tail {
     #[default]
     Idle,
-    Reading,
+    Reading(u64),
     Watching,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Lookup {
+pub(crate) enum Lookup {
     Records(u64),
     Deferred(u64),
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Reader {
-    pub shelf: Shelf,
     tail: Tail,
     /// What was read and not admitted yet: one unpacked batch, the batches behind it, and the offset behind those.
     current: Option<Arc<Batch>>,
     ahead: VecDeque<(BatchHeader, Bytes)>,
     read_end: u64,
+    /// The size of the read that `ahead` has come from.
+    ahead_bytes: usize,
+    /// Whether the last read did not fit. The next one then waits until all that was kept is delivered.
+    has_overflowed: bool,
     lookup: Option<Lookup>,
     /// The records with dead letters that the log no longer has.
     pub gone: std::collections::BTreeSet<u64>,
@@ -79,9 +84,46 @@ pub(crate) struct Reader {
     pub problem: Option<String>,
 }
 
+/// How many records a queue may have before it admits no more.
+#[derive(Clone, Copy)]
+struct AdmissionLimits {
+    slots: usize,
+    ready: usize,
+    parkable: usize,
+}
+
+impl AdmissionLimits {
+    fn new(cx: Conditions, window: &Window, terms: &Terms) -> Self {
+        let parks = terms.paging != Paging::Unsupported && (terms.settings.is_timed || window.parkable() > 0);
+        Self {
+            slots: cx.grant.slots,
+            ready: terms.settings.locks_max.min(cx.grant.slots / 4) + window.recalled(),
+            parkable: if parks { window.portion(cx) } else { usize::MAX },
+        }
+    }
+
+    /// New records leave room for those of a deferred range that is due.
+    fn of_tail(cx: Conditions, window: &Window, terms: &Terms) -> Self {
+        let (all, is_due) = (Self::new(cx, window, terms), |(due_ms, _)| due_ms <= cx.wall_ms);
+        if window.next_deferred().is_some_and(is_due) { Self { ready: all.ready / 2, ..all } } else { all }
+    }
+
+    fn has_room(self, window: &Window) -> bool {
+        window.state.slots().len() < self.slots
+            && window.ready.len() < self.ready
+            && window.parkable() < self.parkable
+    }
+}
+
 impl Reader {
-    pub fn bytes(&self, cx: Conditions) -> usize {
-        self.shelf.bytes() + if self.ahead.is_empty() { 0 } else { cx.limits.read_bytes }
+    /// Returns the memory of the reads that are under way or not admitted yet.
+    pub fn bytes(&self, limits: &Limits) -> usize {
+        let reads = usize::from(matches!(self.tail, Tail::Reading(_))) + usize::from(self.lookup.is_some());
+        reads * limits.read_bytes + self.ahead_bytes()
+    }
+
+    pub fn ahead_bytes(&self) -> usize {
+        if self.ahead.is_empty() { 0 } else { self.ahead_bytes }
     }
 
     /// Gives up the answers to the reads under way.
@@ -89,40 +131,61 @@ impl Reader {
         (self.tail, self.lookup) = (Tail::Idle, None);
     }
 
-    /// Drops all records, for want of workers or because they may be wrong.
-    pub fn clear(&mut self) {
-        (self.shelf, self.current, self.read_end) = (Shelf::default(), None, 0);
-        self.ahead.clear();
+    /// Drops all records, for want of workers or of memory.
+    pub fn clear(&mut self, window: &mut Window) {
+        window.shelf = Shelf::default();
+        self.drop_unadmitted();
     }
 
-    fn has_room(cx: Conditions, window: &Window, settings: &ShareSettings) -> bool {
-        window.state.slots().len() < cx.slots_max() && window.ready.len() < settings.locks_max
+    fn drop_unadmitted(&mut self) {
+        (self.current, self.ahead, self.read_end) = (None, VecDeque::new(), 0);
     }
 
-    fn wants_more(&self, cx: Conditions, window: &Window, settings: &ShareSettings) -> bool {
-        let is_stocked = !window.ready.is_empty() && self.shelf.bytes() >= Self::shelf_max(cx) / 2;
-        Self::has_room(cx, window, settings) && window.state.deferred().len() < cx.slots_max() && !is_stocked
-    }
-
-    fn shelf_max(cx: Conditions) -> usize {
-        if cx.is_tight { 0 } else { cx.limits.shelf_bytes }
-    }
-
-    fn tidy(&mut self, cx: Conditions, window: &Window) {
-        self.shelf.prune(false, |offsets| window.state.slots().range(offsets).next().is_some());
-        if self.shelf.bytes() > Self::shelf_max(cx) {
-            let sets = [&window.ready, &window.dying];
-            self.shelf
-                .prune(true, |offsets| sets.iter().any(|set| set.range(offsets.clone()).next().is_some()));
-            self.shelf.shrink(Self::shelf_max(cx), sets.map(|set| set.first().copied()));
+    /// Reads all from `offset` on again, as if it were new.
+    pub fn rewind(&mut self, window: &mut Window, offset: u64) {
+        window.truncate(offset);
+        self.clear(window);
+        self.gone.retain(|gone| *gone < offset);
+        if self.tail == Tail::Watching {
+            self.tail = Tail::Idle;
         }
     }
 
-    /// Gives slots to records that were read. Returns whether it has stopped only to let others have their turn.
-    pub fn admit(&mut self, cx: Conditions, window: &mut Window, settings: &ShareSettings) -> bool {
+    fn wants_more(&self, cx: Conditions, window: &Window, terms: &Terms) -> bool {
+        let is_full = self.has_overflowed || window.shelf.bytes() >= cx.grant.record_bytes / 2;
+        let is_stocked = is_full && self.current.is_none() && window.ready.len() > window.recalled();
+        let may_defer = terms.paging != Paging::Unsupported || window.state.deferred().len() < cx.grant.slots;
+        !is_stocked && may_defer && AdmissionLimits::of_tail(cx, window, terms).has_room(window)
+    }
+
+    /// Drops records until the rest is within the grant, or is what the queue needs next, such as `wanted`.
+    pub fn fit(
+        &mut self,
+        cx: Conditions,
+        window: &mut Window,
+        settings: &ShareSettings,
+        wanted: Option<u64>,
+    ) {
+        eviction::prune(window);
+        if window.shelf.bytes() + self.ahead_bytes() <= cx.grant.record_bytes {
+            return;
+        }
+        if self.ahead_bytes() > cx.grant.record_bytes / 4 {
+            (self.ahead, self.read_end, self.has_overflowed) = (VecDeque::new(), 0, true);
+        }
+        Eviction::new(cx, window, settings, wanted).fit(window, cx.grant.record_bytes - self.ahead_bytes());
+        if self.current.as_ref().is_some_and(|batch| !window.shelf.has_batch(batch)) {
+            self.drop_unadmitted();
+            self.has_overflowed = true;
+        }
+        self.has_overflowed |= window.ready.last().is_some_and(|last| !window.shelf.has(*last));
+    }
+
+    /// Gives slots to records that were read. Returns how many bytes it has unpacked.
+    pub fn admit(&mut self, cx: Conditions, window: &mut Window, terms: &Terms) -> usize {
         let mut unpacked = 0;
         while cx.now >= self.rests_until
-            && self.wants_more(cx, window, settings)
+            && self.wants_more(cx, window, terms)
             && unpacked < cx.limits.turn_bytes()
         {
             if self.current.is_none() {
@@ -130,59 +193,98 @@ impl Reader {
                     window.state.next = window.state.next.max(self.read_end);
                     break;
                 };
-                match Batch::unpack(header, &bytes) {
-                    Ok(batch) => unpacked += self.current.insert(Arc::new(batch)).bytes(),
+                match Batch::unpack(header, &bytes).map(Arc::new) {
+                    Ok(batch) => {
+                        unpacked += batch.bytes();
+                        window.shelf.insert(self.current.insert(batch));
+                    }
                     Err(why) => self.fail(cx, why),
                 }
             }
             let Some(batch) = self.current.take() else { break };
-            let (first, mut range) = (window.state.next, fresh(cx, window));
-            let end = scan(cx, window, settings, (&batch, first..u64::MAX), None, &mut range).0;
+            let (first, mut range) = (window.state.next, fresh(cx, window, terms));
+            let end = scan(cx, window, terms, (&batch, first..u64::MAX), None, &mut range).0;
             window.state.next = first.max(end);
-            defer(cx, window, first, Deferred { end, ..range });
-            self.shelf.insert(&batch);
+            defer(cx, window, first, Deferred { end: first.max(end), ..range });
             self.current = Some(batch).filter(|batch| end < batch.offsets().end);
         }
-        self.tidy(cx, window);
-        unpacked >= cx.limits.turn_bytes()
+        eviction::prune(window);
+        unpacked
     }
 
-    pub fn poll_tail(&mut self, cx: Conditions, window: &Window, settings: &ShareSettings) -> Option<Op> {
+    pub fn can_admit(&self, cx: Conditions, window: &Window, terms: &Terms) -> bool {
+        let has_records = self.current.is_some() || !self.ahead.is_empty();
+        has_records && cx.now >= self.rests_until && self.wants_more(cx, window, terms)
+    }
+
+    pub fn wants_tail(&self, cx: Conditions, window: &Window, terms: &Terms) -> bool {
         let is_drained = self.current.is_none() && self.ahead.is_empty();
-        let is_due = self.tail == Tail::Idle && cx.now >= self.rests_until;
-        (is_due && is_drained && self.wants_more(cx, window, settings)).then(|| {
-            self.tail = Tail::Reading;
-            isolated(read(cx, window.state.next.max(self.read_end), true), settings)
-        })
+        self.tail == Tail::Idle
+            && cx.now >= self.rests_until
+            && is_drained
+            && self.wants_more(cx, window, terms)
     }
 
-    /// Reads the record at `missing` again, or else a deferred range that is due, if `has_workers`.
-    pub fn poll_lookup(
+    pub fn begin_tail(&mut self, cx: Conditions, window: &Window, settings: &ShareSettings) -> Op {
+        let from = window.state.next.max(self.read_end);
+        (self.tail, self.has_overflowed) = (Tail::Reading(from), false);
+        isolated(read(from, cx.limits.read_bytes.min(cx.grant.record_bytes / 4 + 1), true), settings)
+    }
+
+    /// Returns the record at `missing`, or else a deferred range that is due or can become runs, if `has_workers`.
+    pub fn next_lookup(
+        &self,
+        cx: Conditions,
+        window: &Window,
+        terms: &Terms,
+        (missing, has_workers): (Option<u64>, bool),
+    ) -> Option<Lookup> {
+        if self.lookup.is_some() || cx.now < self.rests_until {
+            return None;
+        }
+        let deferred = window.next_deferred().filter(|(due_ms, _)| {
+            let is_due = *due_ms <= cx.wall_ms || terms.paging == Paging::Enabled;
+            is_due && has_workers && AdmissionLimits::new(cx, window, terms).has_room(window)
+        });
+        missing.map(Lookup::Records).or(deferred.map(|(_, first)| Lookup::Deferred(first)))
+    }
+
+    pub fn begin_lookup(
         &mut self,
         cx: Conditions,
         window: &Window,
         settings: &ShareSettings,
-        (missing, has_workers): (Option<u64>, bool),
-    ) -> Option<Op> {
-        if self.lookup.is_some() || cx.now < self.rests_until {
-            return None;
-        }
-        let is_due = |due_ms| due_ms <= cx.wall_ms && has_workers && Self::has_room(cx, window, settings);
-        let deferred = window.next_deferred().filter(|(due_ms, _)| is_due(*due_ms));
-        self.lookup = missing.map(Lookup::Records).or(deferred.map(|(_, first)| Lookup::Deferred(first)));
-        let (Lookup::Records(offset) | Lookup::Deferred(offset)) = self.lookup?;
-        Some(isolated(read(cx, offset, false), settings))
+        lookup: Lookup,
+    ) -> Op {
+        let (offset, is_single) = match *self.lookup.insert(lookup) {
+            Lookup::Records(at) => {
+                (at, window.state.slots().range(at..at.saturating_add(16)).nth(1).is_none())
+            }
+            Lookup::Deferred(at) => (at, window.state.deferred()[&at].count == 1),
+        };
+        isolated(read(offset, if is_single { 1 } else { cx.limits.read_bytes }, false), settings)
     }
 
     pub fn on_tail(&mut self, cx: Conditions, window: &mut Window, answer: Answer) {
+        let (Tail::Reading(from), Answer::Read(read)) = (self.tail, answer) else {
+            if self.tail == Tail::Watching {
+                self.tail = Tail::Idle;
+            }
+            return;
+        };
         self.tail = Tail::Idle;
-        let Answer::Read(read) = answer else { return };
-        let Some(read) = self.note(cx, window, read) else { return };
+        let Some(read) = self.note(cx, window, from, read) else { return };
+        // The queue has gone back meanwhile.
+        if from > window.state.next.max(self.read_end) {
+            return;
+        }
         if read.watching {
             self.tail = Tail::Watching;
         } else if read.records.is_empty() {
             self.rests_until = cx.now + BACKOFF;
         }
+        self.ahead_bytes =
+            read.records.iter().map(|batch| batch.len() + size_of::<(BatchHeader, Bytes)>()).sum();
         match deliverable(read) {
             Ok((_, 0)) => {}
             Ok((batches, end)) => (self.ahead, self.read_end) = (batches, end),
@@ -190,23 +292,24 @@ impl Reader {
         }
     }
 
-    pub fn on_lookup(
-        &mut self,
-        cx: Conditions,
-        window: &mut Window,
-        settings: &ShareSettings,
-        answer: Answer,
-    ) {
+    pub fn on_lookup(&mut self, cx: Conditions, window: &mut Window, terms: &Terms, answer: Answer) {
         let (Some(lookup), Answer::Read(read)) = (self.lookup.take(), answer) else { return };
-        let Some(read) = self.note(cx, window, read) else { return };
         let (Lookup::Records(from) | Lookup::Deferred(from)) = lookup;
+        let Some(read) = self.note(cx, window, from, read) else { return };
         if read.records.is_empty() {
             // A new leader may not know yet how much is committed, or the group has just chosen `read_committed`.
             self.rests_until = cx.now + BACKOFF;
         }
+        let range =
+            window.state.deferred().get(&from).copied().filter(|_| matches!(lookup, Lookup::Deferred(_)));
+        let is_needed = |(header, _): &(BatchHeader, Bytes)| {
+            let base = header.base_offset.cast_unsigned();
+            range.is_some_and(|range| base < range.end)
+                || window.state.slots().range(base..base + header.offsets()).next().is_some()
+        };
         let found = deliverable(read).and_then(|(batches, mut end)| {
             let (mut unpacked, mut bytes) = (Vec::new(), 0);
-            for (header, stored) in batches {
+            for (header, stored) in batches.into_iter().filter(is_needed) {
                 if bytes >= cx.limits.turn_bytes() {
                     end = header.base_offset.cast_unsigned();
                     break;
@@ -220,15 +323,15 @@ impl Reader {
             Ok(found) => found,
             Err(why) => return self.fail(cx, why),
         };
-        batches.iter().for_each(|batch| self.shelf.insert(batch));
-        window.drop_gone(from..end, |offset| self.shelf.find(offset).is_none());
-        self.gone.extend(window.dying.range(from..end).filter(|offset| self.shelf.find(**offset).is_none()));
-        if let (Lookup::Deferred(_), Some(&old)) = (lookup, window.state.deferred().get(&from)) {
-            let (mut new, mut end, mut seen) = (fresh(cx, window), end.min(old.end), 0);
+        batches.iter().for_each(|batch| window.shelf.insert(batch));
+        window.drop_gone(from..end, |shelf, offset| !shelf.has(offset));
+        self.gone.extend(window.dying.range(from..end).filter(|offset| !window.shelf.has(**offset)));
+        if let Some(old) = range {
+            let (mut new, mut end, mut seen) = (fresh(cx, window, terms), end.min(old.end), 0);
             new.horizon_ms = new.horizon_ms.max(old.horizon_ms);
             for batch in &batches {
                 let (reached, count) =
-                    scan(cx, window, settings, (batch, from..end), Some(old.horizon_ms), &mut new);
+                    scan(cx, window, terms, (batch, from..end), Some(old.horizon_ms), &mut new);
                 seen += count;
                 if reached < batch.offsets().end.min(end) {
                     end = reached;
@@ -240,15 +343,30 @@ impl Reader {
                 let rest = Deferred { count: old.count.saturating_sub(seen), ..old };
                 (end < old.end).then(|| window.defer(end, Some(rest)));
             }
+            // The start of the log has cut the range.
+            if end == old.end && !terms.is_compacted && window.state.log_start > 0 {
+                window
+                    .count_expired(Expiry::among(old.count.saturating_sub(seen), 0..window.state.log_start));
+            }
         }
-        self.tidy(cx, window);
+        // A batch that was read for a few of its records must not push out those at the tail.
+        let mut eviction = Eviction::new(cx, window, &terms.settings, Some(from));
+        for batch in batches {
+            let is_sparse =
+                window.state.slots().range(batch.offsets()).nth(batch.header.records as usize / 8).is_none();
+            if is_sparse && batch.offsets().end <= window.state.next {
+                eviction.evict(window, &batch, true);
+            }
+        }
+        self.fit(cx, window, &terms.settings, Some(from));
     }
 
-    /// Follows the ends of the log, which every read reports.
+    /// Follows the ends of the log, which every read reports. This one began at `from`.
     pub fn note(
         &mut self,
         cx: Conditions,
         window: &mut Window,
+        from: u64,
         read: Result<ReadOut, ReadError>,
     ) -> Option<ReadOut> {
         match &read {
@@ -257,51 +375,47 @@ impl Reader {
                 self.problem = None;
             }
             Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) }) => {
-                let was_behind = window.state.start() < ends.log_start.0;
+                let was_behind = from < ends.log_start.0;
                 self.log = ends.log_start.0..ends.high_watermark.0;
                 let is_beyond = !was_behind && window.state.next.max(self.read_end) > self.log.end;
                 if is_beyond && window.is_outranked {
                     let words = "it is ahead of this leader's log; after a restore, use `highwater group reset-offsets`";
                     self.problem = Some(words.into());
                 } else if is_beyond {
-                    window.truncate(window.state.next.min(self.log.end));
-                    self.clear();
+                    self.rewind(window, window.state.next.min(self.log.end));
                 }
                 self.rests_until = cx.now + BACKOFF;
             }
             Err(read) => self.fail(cx, read.error.to_string()),
         }
-        let start = self.log.start;
-        if window.state.start() < start {
-            window.drop_gone(0..start, |_| true);
-            self.gone.extend(window.dying.range(..start));
-            for (first, range) in
-                Vec::from_iter(window.state.deferred().range(..start).map(|(at, of)| (*at, *of)))
-            {
-                window.defer(first, None);
-                (start < range.end).then(|| window.defer(start, Some(range)));
-            }
-            window.state.next = window.state.next.max(start);
-        }
+        self.on_log_start(window, self.log.start);
         read.ok()
     }
 
+    pub fn on_log_start(&mut self, window: &mut Window, start: u64) {
+        self.log.start = start;
+        window.follow_log_start(start);
+        if !window.dying.is_empty() {
+            self.gone.extend(window.dying.range(..start));
+        }
+    }
+
     fn fail(&mut self, cx: Conditions, why: String) {
-        (self.current, self.read_end) = (None, 0);
-        self.ahead.clear();
+        self.drop_unadmitted();
         (self.rests_until, self.problem) = (cx.now + 4 * BACKOFF, Some(format!("it cannot read: {why}")));
     }
 }
 
 /// Returns an empty range. Its horizon moves in steps, so that neighbouring ranges can be joined.
-fn fresh(cx: Conditions, window: &Window) -> Deferred {
+fn fresh(cx: Conditions, window: &Window, terms: &Terms) -> Deferred {
+    let empty = Deferred { end: 0, horizon_ms: i64::MAX, earliest_ms: i64::MAX, count: 0 };
+    if terms.paging != Paging::Unsupported {
+        return empty;
+    }
     // Records that wait for their times must not fill the slots, so ranges are read more often while many do.
-    let step = if cx.is_tight || window.resting() >= cx.limits.slots_max / 8 {
-        cx.limits.ahead_ms / 15
-    } else {
-        cx.limits.ahead_ms
-    };
-    Deferred { end: 0, horizon_ms: (cx.wall_ms / step + 2) * step, earliest_ms: i64::MAX, count: 0 }
+    let step =
+        if window.resting() >= cx.grant.slots / 8 { cx.limits.ahead_ms / 15 } else { cx.limits.ahead_ms };
+    Deferred { horizon_ms: (cx.wall_ms / step + 2) * step, ..empty }
 }
 
 /// Admits the records of a batch within `offsets` while there is room, or counts them in `range`. With `after_ms`, it
@@ -309,14 +423,20 @@ fn fresh(cx: Conditions, window: &Window) -> Deferred {
 fn scan(
     cx: Conditions,
     window: &mut Window,
-    settings: &ShareSettings,
+    terms: &Terms,
     (batch, offsets): (&Batch, std::ops::Range<u64>),
     after_ms: Option<i64>,
     range: &mut Deferred,
 ) -> (u64, u64) {
+    let limits = if after_ms.is_some() { AdmissionLimits::new } else { AdmissionLimits::of_tail };
+    let (limits, settings) = (limits(cx, window, terms), &terms.settings);
+    // A record that holds back its key needs a place in the key's line. No range may cover such a record.
+    if after_ms.is_none() && (settings.is_ordered || !settings.is_timed) {
+        range.horizon_ms = i64::MAX;
+    }
     let (is_timed, mut seen) = (settings.is_timed || after_ms.is_some(), 0);
     for (at, offset) in batch.records_from(offsets.start).take_while(|(_, offset)| *offset < offsets.end) {
-        if !Reader::has_room(cx, window, settings) {
+        if !limits.has_room(window) {
             return (offset, seen);
         }
         let mut slot = Slot::default();
@@ -329,8 +449,7 @@ fn scan(
             continue;
         }
         seen += 1;
-        // A record that holds back its key needs a place in the key's line.
-        if slot.due_ms > range.horizon_ms && (!settings.is_ordered || after_ms.is_some()) {
+        if slot.due_ms > range.horizon_ms {
             (range.earliest_ms, range.count) = (range.earliest_ms.min(slot.due_ms), range.count + 1);
         } else if after_ms.is_none() || !window.state.slots().contains_key(&offset) {
             window.admit(cx, offset, slot);
@@ -342,7 +461,6 @@ fn scan(
 /// Adds a range at the tail, as part of the one before if it can be.
 fn defer(cx: Conditions, window: &mut Window, first: u64, new: Deferred) {
     match window.state.deferred().last_key_value() {
-        _ if new.count == 0 => {}
         Some((&from, old))
             if old.horizon_ms == new.horizon_ms
                 && old.end == first
@@ -351,6 +469,7 @@ fn defer(cx: Conditions, window: &mut Window, first: u64, new: Deferred) {
             let (earliest_ms, count) = (old.earliest_ms.min(new.earliest_ms), old.count + new.count);
             window.defer(from, Some(Deferred { earliest_ms, count, ..new }));
         }
+        _ if new.count == 0 => {}
         _ => window.defer(first, Some(new)),
     }
 }

@@ -1,15 +1,34 @@
 //! The batches whose records are likely to be delivered soon, and the cutting of batches to the records that a worker
 //! has locked. Without that, a large batch would travel to each worker that has a part of it.
+//!
+//! A record whose batch is too large to keep, or which comes from a page, is on the shelf as a *copy*.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
-use highwater_shards::batch::{self, Attributes, BatchHeader, Compression, Rebuilt, Record, Records};
+use highwater_shards::batch::{
+    self, Attributes, BatchHeader, BatchWriter, Compression, Rebuilt, Record, Records,
+};
+use serde::{Deserialize, Serialize};
 
 /// The bits of a batch's attributes that name its codec.
 const CODEC: u16 = 0b111;
+const LOG_APPEND_TIME: u16 = 0b1000;
+/// Where a batch's header has its last offset delta.
+const LAST_DELTA: Range<usize> = 23..27;
+/// The memory of a copy besides its record.
+pub(crate) const COPY_OVERHEAD_BYTES: usize = 72;
+
+/// What a copy keeps of its batch. The encoded record follows it. Pages store copies, so this is format 2 of the ledger.
+#[derive(Serialize, Deserialize)]
+struct CopyHeader {
+    offset_delta: u32,
+    leader_epoch: i32,
+    attributes: u16,
+    base_timestamp_ms: i64,
+}
 
 #[derive(Debug)]
 pub(crate) struct Batch {
@@ -35,8 +54,44 @@ impl Batch {
             ends.push((record.offset_delta, end));
         }
         let is_part = header.attributes.compression() == Some(Compression::None);
-        let plain = if is_part { stored.slice_ref(plain) } else { unpacked.into() };
+        let plain = if is_part { stored.slice_ref(plain) } else { unpacked.into_boxed_slice().into() };
         Ok(Self { header, stored, plain, ends })
+    }
+
+    /// Returns a batch with only this record, or `None` if the bytes are no copy of one at `offset`.
+    fn of_copy(offset: u64, copy: &[u8]) -> Option<Self> {
+        static EMPTY: LazyLock<Bytes> =
+            LazyLock::new(|| BatchWriter::default().finish(Attributes::default(), None));
+        let (own, body) = postcard::take_from_bytes::<CopyHeader>(copy).ok()?;
+        let mut header: [u8; batch::HEADER_BYTES] = *EMPTY.first_chunk()?;
+        header[..8].copy_from_slice(&offset.checked_sub(own.offset_delta.into())?.to_be_bytes());
+        header[12..16].copy_from_slice(&own.leader_epoch.to_be_bytes());
+        header[LAST_DELTA].copy_from_slice(&own.offset_delta.to_be_bytes());
+        let new = Rebuilt {
+            attributes: Attributes(own.attributes & LOG_APPEND_TIME),
+            base_timestamp_ms: own.base_timestamp_ms,
+            max_timestamp_ms: own.base_timestamp_ms,
+            records: 1,
+            body,
+        };
+        let mut bytes = Vec::with_capacity(header.len() + body.len());
+        batch::put_rebuilt(&mut bytes, &header, new);
+        let batch = Self::unpack(batch::parse_header(&bytes).ok()?, &bytes).ok()?;
+        (batch.ends == [(own.offset_delta, body.len() as u32)]).then_some(batch)
+    }
+
+    fn put_copy(&self, out: &mut Vec<u8>, at: usize) {
+        let own = CopyHeader {
+            offset_delta: self.ends[at].0,
+            leader_epoch: self.header.leader_epoch,
+            attributes: self.header.attributes.0 & LOG_APPEND_TIME,
+            base_timestamp_ms: self.header.timestamp_ms(0),
+        };
+        let (mut buffer, record) = ([0; 24], self.encoded(at));
+        let own = postcard::to_slice(&own, &mut buffer).expect("four numbers fit");
+        out.reserve_exact(own.len() + record.len());
+        out.extend_from_slice(own);
+        out.extend_from_slice(record);
     }
 
     pub fn offsets(&self) -> Range<u64> {
@@ -57,6 +112,11 @@ impl Batch {
     }
 
     pub fn position(&self, offset: u64) -> Option<usize> {
+        // Most batches have no gaps.
+        let delta = offset.checked_sub(self.offsets().start)?;
+        if self.ends.get(delta as usize).is_some_and(|(own, _)| u64::from(*own) == delta) {
+            return Some(delta as usize);
+        }
         self.records_from(offset).next().filter(|(_, found)| *found == offset).map(|(at, _)| at)
     }
 
@@ -81,13 +141,17 @@ impl Batch {
             records: positions.len() as u32,
             body: &Vec::from_iter(positions.iter().map(|at| self.encoded(*at))).concat(),
         };
-        batch::put_rebuilt(out, &self.stored, new);
+        // Clients pass over all offsets of a batch, and more of its records may follow in the same response.
+        let mut header: [u8; batch::HEADER_BYTES] = *self.stored.first_chunk().expect("it was parsed");
+        header[LAST_DELTA].copy_from_slice(&self.ends[positions[positions.len() - 1]].0.to_be_bytes());
+        batch::put_rebuilt(out, &header, new);
     }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Shelf {
     batches: BTreeMap<u64, Arc<Batch>>,
+    copies: BTreeMap<u64, Box<[u8]>>,
     bytes: usize,
 }
 
@@ -96,34 +160,76 @@ impl Shelf {
         self.bytes
     }
 
-    pub fn find(&self, offset: u64) -> Option<(&Arc<Batch>, usize)> {
+    pub fn batches(&self) -> impl DoubleEndedIterator<Item = &Arc<Batch>> {
+        self.batches.values()
+    }
+
+    pub fn has_batch(&self, batch: &Batch) -> bool {
+        self.batches.contains_key(&batch.offsets().start)
+    }
+
+    fn in_batch(&self, offset: u64) -> Option<(&Arc<Batch>, usize)> {
         let (_, batch) = self.batches.range(..=offset).next_back()?;
         Some((batch, batch.position(offset)?))
     }
 
-    pub fn insert(&mut self, batch: &Arc<Batch>) {
-        self.bytes += batch.bytes();
-        self.bytes -=
-            self.batches.insert(batch.offsets().start, Arc::clone(batch)).map_or(0, |old| old.bytes());
+    /// Returns the size of a record, if it is here.
+    pub fn size(&self, offset: u64) -> Option<usize> {
+        let of_copy = || self.copies.get(&offset).map(|copy| copy.len());
+        self.in_batch(offset).map(|(batch, at)| batch.encoded(at).len()).or_else(of_copy)
     }
 
-    /// Drops the batches that are not needed: all of them, or those in front.
-    pub fn prune(&mut self, is_thorough: bool, is_needed: impl Fn(Range<u64>) -> bool) {
-        let all = self.batches.values().map(|batch| (batch.offsets().start, is_needed(batch.offsets())));
-        let unneeded =
-            all.take_while(|(_, is_needed)| is_thorough || !is_needed).filter(|(_, is_needed)| !is_needed);
-        for base in Vec::from_iter(unneeded.map(|(base, _)| base)) {
-            self.bytes -= self.batches.remove(&base).map_or(0, |batch| batch.bytes());
+    pub fn has(&self, offset: u64) -> bool {
+        self.size(offset).is_some()
+    }
+
+    pub fn find(&self, offset: u64) -> Option<(Arc<Batch>, usize)> {
+        let of_copy = || Some((Arc::new(Batch::of_copy(offset, self.copies.get(&offset)?)?), 0));
+        self.in_batch(offset).map(|(batch, at)| (Arc::clone(batch), at)).or_else(of_copy)
+    }
+
+    /// Appends a copy of a record, if that is here and not too large.
+    pub fn put_copy(&self, out: &mut Vec<u8>, offset: u64, bytes_max: usize) {
+        match (self.in_batch(offset), self.copies.get(&offset)) {
+            (Some((batch, at)), _) if batch.encoded(at).len() <= bytes_max => batch.put_copy(out, at),
+            (_, Some(copy)) if copy.len() <= bytes_max => out.extend_from_slice(copy),
+            _ => {}
         }
     }
 
-    /// Drops batches from the back until the rest fits, but not those with these offsets.
-    pub fn shrink(&mut self, bytes_max: usize, kept: [Option<u64>; 2]) {
-        let is_kept = |batch: &Batch| kept.iter().flatten().any(|offset| batch.offsets().contains(offset));
+    pub fn insert(&mut self, batch: &Arc<Batch>) {
+        self.remove(batch);
+        self.bytes += batch.bytes();
+        self.batches.insert(batch.offsets().start, Arc::clone(batch));
+    }
+
+    pub fn remove(&mut self, batch: &Batch) {
+        self.bytes -= self.batches.remove(&batch.offsets().start).map_or(0, |old| old.bytes());
+    }
+
+    pub fn copy_from(&mut self, batch: &Batch, at: usize) {
+        let mut copy = Vec::new();
+        batch.put_copy(&mut copy, at);
+        self.insert_copy(batch.offsets().start + u64::from(batch.ends[at].0), copy.into());
+    }
+
+    pub fn insert_copy(&mut self, offset: u64, copy: Box<[u8]>) {
+        self.bytes += COPY_OVERHEAD_BYTES + copy.len();
+        self.bytes -= self.copies.insert(offset, copy).map_or(0, |old| COPY_OVERHEAD_BYTES + old.len());
+    }
+
+    pub fn remove_copy(&mut self, offset: u64) {
+        if !self.copies.is_empty() {
+            self.bytes -= self.copies.remove(&offset).map_or(0, |old| COPY_OVERHEAD_BYTES + old.len());
+        }
+    }
+
+    /// Drops copies from the back until the rest fits, but not those with these offsets.
+    pub fn shrink_copies(&mut self, bytes_max: usize, kept: &[Option<u64>]) {
         while self.bytes > bytes_max
-            && let Some((&base, _)) = self.batches.iter().rev().find(|(_, batch)| !is_kept(batch))
+            && let Some(&offset) = self.copies.keys().rfind(|offset| !kept.contains(&Some(**offset)))
         {
-            self.bytes -= self.batches.remove(&base).map_or(0, |batch| batch.bytes());
+            self.remove_copy(offset);
         }
     }
 }

@@ -1,12 +1,15 @@
 //! What is stored of one group in one partition, and its changes as the ledger holds them.
 //!
 //! Only unfinished records are listed, so a record that is stuck costs one entry, however far the others have got.
-//! These types are format 1 of the ledger.
+//! These types are format 1 of the ledger, which [`ChangeExtension`] extends to format 2.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use highwater_shards::ids::PartitionId;
 use serde::{Deserialize, Serialize};
+
+use crate::run::SortedRun;
+use crate::wire::Expiry;
 
 /// Why a record is given up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -29,7 +32,7 @@ pub(crate) struct Slot {
 }
 
 /// A range of offsets whose records with a time after `horizon_ms` have no slots yet. It is read again when the first
-/// of them is due, so that any number of delayed records takes little memory.
+/// of them is due. New ones are made only while a node of the cluster cannot read pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Deferred {
     pub end: u64,
@@ -57,12 +60,19 @@ pub(crate) struct State {
     pub leader_epoch: u32,
     slots: BTreeMap<u64, Slot>,
     deferred: BTreeMap<u64, Deferred>,
+    /// By the offset of the first page that each has had.
+    runs: BTreeMap<u64, SortedRun>,
+    run_bytes: usize,
     pub outbox: Outbox,
+    pub expired: Expiry,
+    /// The start of the log, as far as this leader has seen it. It is not stored.
+    pub log_start: u64,
     /// `next` as of the last change that was taken. `None` if the next one has to hold everything.
     taken: Option<u64>,
     /// The offsets below `taken` that have changed since.
     changed_slots: Vec<u64>,
     changed_ranges: Vec<u64>,
+    changed_runs: BTreeSet<u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -75,6 +85,15 @@ pub(crate) struct Change {
     deferred: Vec<(u64, Option<Deferred>)>,
     outbox: Outbox,
     leader_epoch: u32,
+    #[serde(skip)]
+    pub extension: ChangeExtension,
+}
+
+/// It follows the encoded write, where older releases do not look. It has runs only once there are no such nodes.
+#[derive(PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ChangeExtension {
+    expired: Expiry,
+    runs: Vec<(u64, Option<SortedRun>)>,
 }
 
 impl State {
@@ -90,9 +109,32 @@ impl State {
         &self.deferred
     }
 
-    /// Returns the first offset that is not finished.
+    pub fn runs(&self) -> &BTreeMap<u64, SortedRun> {
+        &self.runs
+    }
+
+    /// Returns the memory that describes the runs.
+    pub fn run_bytes(&self) -> usize {
+        self.run_bytes
+    }
+
+    /// Returns how many records in runs wait for their dead letters, or else for their times.
+    pub fn parked(&self, is_dying: bool) -> u64 {
+        self.runs.values().filter(|run| run.is_dying == is_dying).map(|run| run.count).sum()
+    }
+
+    /// Returns an offset below which all is finished. Without runs and ranges, it is the first that is not.
     pub fn start(&self) -> u64 {
-        self.slots.keys().take(1).chain(self.deferred.keys().take(1)).copied().min().unwrap_or(self.next)
+        let listed = self.slots.keys().take(1).chain(self.deferred.keys().take(1)).copied();
+        let first = |run: &SortedRun| run.offsets.start.max(if run.is_dying { 0 } else { self.log_start });
+        listed.chain(self.runs.values().map(first)).min().unwrap_or(self.next)
+    }
+
+    pub fn put_run(&mut self, id: u64, run: Option<SortedRun>) {
+        let run = run.filter(|run| run.next_page().is_some() && !run.offsets.is_empty());
+        self.changed_runs.insert(id);
+        self.run_bytes += run.as_ref().map_or(0, SortedRun::memory_bytes);
+        self.run_bytes -= set(&mut self.runs, id, run).map_or(0, |old| old.memory_bytes());
     }
 
     pub fn put(&mut self, offset: u64, slot: Option<Slot>) -> Option<Slot> {
@@ -119,7 +161,10 @@ impl State {
             [&mut self.changed_slots, &mut self.changed_ranges].map(std::mem::take);
         if from.is_none() {
             (changed, ranges) = (Vec::new(), self.deferred.keys().copied().collect());
+            self.changed_runs = self.runs.keys().copied().collect();
         }
+        let runs = std::mem::take(&mut self.changed_runs).into_iter();
+        let runs = runs.map(|id| (id, self.runs.get(&id).cloned())).collect();
         for offsets in [&mut changed, &mut ranges] {
             offsets.sort_unstable();
             offsets.dedup();
@@ -144,6 +189,7 @@ impl State {
             deferred,
             outbox,
             leader_epoch: self.leader_epoch,
+            extension: ChangeExtension { expired: self.expired, runs },
         }
     }
 
@@ -161,6 +207,13 @@ impl State {
             (first..end).for_each(|offset| _ = set(&mut self.slots, offset, slot));
         }
         change.deferred.into_iter().for_each(|(first, range)| _ = set(&mut self.deferred, first, range));
+        for (id, run) in change.extension.runs {
+            let is_sound =
+                |run: &SortedRun| run.offsets.end <= self.next && run.count.max(run.bytes) < 1 << 56;
+            run.as_ref().is_none_or(is_sound).then(|| self.put_run(id, run))?;
+        }
+        self.changed_runs.clear();
+        self.expired = change.extension.expired;
         Some(())
     }
 }

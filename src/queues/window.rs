@@ -8,12 +8,12 @@ use std::ops::Range;
 use highwater_metadata::group_config::ShareSettings;
 use highwater_shards::time::Instant;
 
+use crate::budget::SLOT_BYTES;
+use crate::run::{Parked, SortedRun};
+use crate::shelf::Shelf;
 use crate::state::{Death, Deferred, Slot, State};
-use crate::wire::{Counts, Kind, Reply, Verdict};
+use crate::wire::{Counts, Expiry, Kind, Reply, Verdict};
 use crate::{Conditions, Terms};
-
-/// The memory of a slot or a range, with its entries in the sets.
-const SLOT_BYTES: usize = 160;
 
 #[derive(Clone, Copy, Debug)]
 struct Lock {
@@ -32,6 +32,7 @@ enum Then {
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     pub state: State,
+    pub shelf: Shelf,
     pub ready: BTreeSet<u64>,
     pub dying: BTreeSet<u64>,
     held: BTreeMap<u64, Lock>,
@@ -40,6 +41,14 @@ pub(crate) struct Window {
     /// `(due, offset)` of slots, and `(earliest, first offset)` of deferred ranges.
     resting: BTreeSet<(i64, u64)>,
     deferred: BTreeSet<(i64, u64)>,
+    /// Like `resting`, for the slots that may go to a run: they hold no key, and are not due soon.
+    parkable: BTreeSet<(i64, u64)>,
+    /// The mean size of those lately.
+    parkable_bytes: usize,
+    /// The slots whose run is being written.
+    parking: BTreeSet<u64>,
+    /// The resting and ready records that have come from runs.
+    recalled: BTreeSet<u64>,
     /// `(key, offset)` of all ordered records. Those that are not the first of their key are blocked.
     lines: BTreeSet<(u64, u64)>,
     blocked: BTreeSet<u64>,
@@ -50,6 +59,8 @@ pub(crate) struct Window {
     /// Whether a later leader has stored the state. This node's log may then be the shorter one.
     pub is_outranked: bool,
     pub counts: Counts,
+    /// What the operator has not been told yet.
+    pub unreported: Expiry,
 }
 
 impl Window {
@@ -63,7 +74,7 @@ impl Window {
     }
 
     pub fn bytes(&self) -> usize {
-        (self.state.slots().len() + self.deferred.len()) * SLOT_BYTES
+        (self.state.slots().len() + self.deferred.len()) * SLOT_BYTES + self.state.run_bytes()
     }
 
     pub fn held(&self) -> usize {
@@ -74,12 +85,85 @@ impl Window {
         self.holdings.get(&worker).copied().unwrap_or(0)
     }
 
-    pub fn resting(&self) -> usize {
-        self.resting.len()
+    pub fn is_held(&self, offset: u64) -> bool {
+        self.held.contains_key(&offset)
     }
 
-    pub fn delayed(&self) -> u64 {
-        self.resting.len() as u64 + self.state.deferred().values().map(|range| range.count).sum::<u64>()
+    /// Returns how many slots wait for a time.
+    pub fn resting(&self) -> usize {
+        self.resting.len() + self.parkable.len()
+    }
+
+    pub fn parkable(&self) -> usize {
+        self.parkable.len()
+    }
+
+    pub fn is_parking(&self, offset: u64) -> bool {
+        self.parking.contains(&offset)
+    }
+
+    pub fn recalled(&self) -> usize {
+        self.recalled.len()
+    }
+
+    /// Returns how many records wait for a time, and how many for their dead letters.
+    pub fn delayed_and_dying(&self) -> (u64, u64) {
+        let deferred: u64 = self.state.deferred().values().map(|range| range.count).sum();
+        let dying = self.parking.iter().filter(|offset| self.state.slots()[offset].death.is_some()).count();
+        let delayed = (self.resting() + self.parking.len() - dying) as u64 + deferred;
+        (delayed + self.state.parked(false), (self.dying.len() + dying) as u64 + self.state.parked(true))
+    }
+
+    /// Returns how many records make a new run.
+    pub fn portion(&self, cx: Conditions) -> usize {
+        cx.grant.portion(self.parkable_bytes)
+    }
+
+    /// Returns the records for a new run, in its order.
+    pub fn parking_candidates(&self, cx: Conditions) -> Vec<u64> {
+        if self.parkable.len() >= self.portion(cx) {
+            return self.parkable.iter().map(|(_, offset)| *offset).collect();
+        }
+        // The first one stays, to find out when letters can be written again.
+        self.dying
+            .iter()
+            .skip(1)
+            .filter(|offset| !self.state.outbox.offsets.contains(offset))
+            .copied()
+            .collect()
+    }
+
+    pub fn begin_parking(&mut self, offset: u64) -> Slot {
+        let slot = self.state.slots()[&offset];
+        self.parkable.remove(&(slot.due_ms, offset));
+        self.dying.remove(&offset);
+        self.parking.insert(offset);
+        slot
+    }
+
+    /// Replaces the slots by their stored run, unless the log has lost one of them meanwhile.
+    pub fn end_parking(&mut self, cx: Conditions, run: SortedRun) {
+        let offsets = std::mem::take(&mut self.parking);
+        if offsets.len() as u64 != run.count {
+            return offsets.into_iter().for_each(|offset| self.place(cx, offset));
+        }
+        for offset in offsets {
+            self.state.put(offset, None);
+            self.shelf.remove_copy(offset);
+        }
+        self.state.put_run(run.oldest.offset, Some(run));
+    }
+
+    /// Gives a record of a run its slot again, unless an operator has put it back meanwhile.
+    pub fn recall(&mut self, cx: Conditions, Parked { offset, slot, copy }: Parked<'_>) {
+        if self.state.slots().contains_key(&offset) {
+            return;
+        }
+        if !copy.is_empty() && offset >= self.state.log_start {
+            self.shelf.insert_copy(offset, copy.into());
+        }
+        self.recalled.extend(slot.death.is_none().then_some(offset));
+        self.admit(cx, offset, slot);
     }
 
     /// Adds a record that was just read.
@@ -103,7 +187,9 @@ impl Window {
     }
 
     fn place(&mut self, cx: Conditions, offset: u64) {
-        if let Some(&slot) = self.state.slots().get(&offset).filter(|_| !self.held.contains_key(&offset)) {
+        if let Some(&slot) =
+            self.state.slots().get(&offset).filter(|_| !self.is_held(offset) && !self.is_parking(offset))
+        {
             self.sort(cx, offset, slot);
         }
     }
@@ -112,6 +198,11 @@ impl Window {
         match slot {
             Slot { death: Some(_), .. } => self.dying.insert(offset),
             Slot { key: Some(key), .. } if self.first_of(key) != Some(offset) => self.blocked.insert(offset),
+            Slot { due_ms, key: None, .. } if due_ms > cx.wall_ms + cx.limits.near_ms => {
+                let size = self.shelf.size(offset).filter(|size| *size <= cx.limits.copy_bytes());
+                self.parkable_bytes = (7 * self.parkable_bytes + size.unwrap_or(0)).div_ceil(8);
+                self.parkable.insert((due_ms, offset))
+            }
             Slot { due_ms, .. } if due_ms > cx.wall_ms => self.resting.insert((due_ms, offset)),
             _ => self.ready.insert(offset),
         };
@@ -142,11 +233,14 @@ impl Window {
 
     /// Makes the records ready whose time has come. Returns the time of the next one.
     pub fn wake(&mut self, cx: Conditions) -> Option<i64> {
-        while let Some((_, offset)) = self.resting.first().copied().filter(|(due, _)| *due <= cx.wall_ms) {
-            self.resting.pop_first();
-            self.ready.insert(offset);
-        }
-        self.resting.first().map(|(due, _)| *due)
+        let wake = |set: &mut BTreeSet<(i64, u64)>| {
+            while let Some((_, offset)) = set.first().copied().filter(|(due, _)| *due <= cx.wall_ms) {
+                set.pop_first();
+                self.ready.insert(offset);
+            }
+            set.first().map(|(due, _)| *due)
+        };
+        [&mut self.resting, &mut self.parkable].into_iter().filter_map(wake).min()
     }
 
     /// Returns the time and the first offset of the deferred range that is due first.
@@ -165,6 +259,9 @@ impl Window {
     /// Locks the first ready record.
     pub fn lock(&mut self, worker: u64, until: Instant) {
         let offset = self.ready.pop_first().expect("the caller has seen it");
+        if !self.recalled.is_empty() {
+            self.recalled.remove(&offset);
+        }
         self.held.insert(offset, Lock { worker, until });
         *self.holdings.entry(worker).or_default() += 1;
         self.counts.delivered += 1;
@@ -180,26 +277,76 @@ impl Window {
 
     /// Removes a record that is not held, ready or resting.
     pub fn finish(&mut self, offset: u64) {
+        self.shelf.remove_copy(offset);
+        self.remove_slot(offset);
+    }
+
+    fn remove_slot(&mut self, offset: u64) {
         let key = self.state.put(offset, None).and_then(|slot| slot.key);
         self.unwritten.extend(key.map(|key| Then::Unblock(key, offset)));
         self.wants_write = true;
     }
 
     /// Finishes records that the log no longer has. Workers and dead letters go on with theirs.
-    pub fn drop_gone(&mut self, offsets: Range<u64>, is_gone: impl Fn(u64) -> bool) {
+    pub fn drop_gone(&mut self, offsets: Range<u64>, is_gone: impl Fn(&Shelf, u64) -> bool) {
         let slots = self.state.slots().range(offsets).map(|(offset, slot)| (*offset, *slot));
         let is_free = |offset: &u64, slot: &Slot| slot.death.is_none() && !self.held.contains_key(offset);
-        for (offset, slot) in
-            Vec::from_iter(slots.filter(|(offset, slot)| is_gone(*offset) && is_free(offset, slot)))
-        {
+        for (offset, slot) in Vec::from_iter(
+            slots.filter(|(offset, slot)| is_gone(&self.shelf, *offset) && is_free(offset, slot)),
+        ) {
             self.ready.remove(&offset);
             self.blocked.remove(&offset);
             self.resting.remove(&(slot.due_ms, offset));
+            self.parkable.remove(&(slot.due_ms, offset));
+            self.parking.remove(&offset);
+            self.recalled.remove(&offset);
             self.finish(offset);
+            if offset < self.state.log_start {
+                self.count_expired(Expiry::of(offset));
+            }
         }
     }
 
-    /// Follows a log that has lost its records from `end` on. Their offsets will be used again.
+    pub fn count_expired(&mut self, expired: Expiry) {
+        if expired.count > 0 {
+            self.state.expired.add(expired);
+            self.unreported.add(expired);
+            self.wants_write = true;
+        }
+    }
+
+    /// Gives up what lies before the start of the log. A run that reaches beyond it loses such records when it is read.
+    pub fn follow_log_start(&mut self, start: u64) {
+        let has_moved = std::mem::replace(&mut self.state.log_start, start) != start;
+        // Those that workers have held may have come back.
+        if self.state.slots().first_key_value().is_some_and(|(first, _)| *first < start) {
+            self.drop_gone(0..start, |_, _| true);
+        }
+        if !has_moved {
+            return;
+        }
+        for (first, range) in Vec::from_iter(self.state.deferred().range(..start).map(|(at, of)| (*at, *of)))
+        {
+            self.defer(first, None);
+            if start < range.end {
+                self.defer(start, Some(range));
+            } else {
+                self.count_expired(Expiry::among(range.count, first..range.end));
+            }
+        }
+        let gone = self.state.runs().iter().filter(|(_, run)| run.offsets.end <= start && !run.is_dying);
+        for (id, expired) in
+            Vec::from_iter(gone.map(|(id, run)| (*id, Expiry::among(run.count, run.offsets.clone()))))
+        {
+            self.state.put_run(id, None);
+            self.count_expired(expired);
+        }
+        let next = self.state.next;
+        self.count_expired(Expiry::among(start.saturating_sub(next), next..start));
+        self.state.next = next.max(start);
+    }
+
+    /// Forgets all about the offsets from `end` on, and reads them again.
     pub fn truncate(&mut self, end: u64) {
         for offset in Vec::from_iter(self.state.slots().range(end..).map(|(offset, _)| *offset)) {
             self.unlock(offset);
@@ -207,9 +354,13 @@ impl Window {
             let slot = Slot { death: None, ..self.state.slots()[&offset] };
             self.state.put(offset, Some(slot));
         }
-        self.drop_gone(end..u64::MAX, |_| true);
+        self.drop_gone(end..u64::MAX, |_, _| true);
         for (first, range) in self.state.deferred().clone().into_iter().filter(|(_, range)| range.end > end) {
             self.defer(first, Some(Deferred { end, ..range }));
+        }
+        for (id, mut run) in self.state.runs().clone() {
+            run.offsets.end = run.offsets.end.min(end);
+            self.state.put_run(id, Some(run));
         }
         self.state.rewind(end);
         self.wants_write = true;
@@ -227,10 +378,11 @@ impl Window {
             slot.due_ms = if wait_ms > 0 { cx.wall_ms.saturating_add_unsigned(wait_ms) } else { 0 };
             return self.change(offset, slot);
         }
-        self.finish(offset);
-        if terms.letters_to.is_some() {
-            self.change(offset, Slot { key: None, ..slot });
+        if terms.letters_to.is_none() {
+            return self.finish(offset);
         }
+        self.remove_slot(offset);
+        self.change(offset, Slot { key: None, ..slot });
     }
 
     pub fn settle(

@@ -1,6 +1,9 @@
 //! The calls to a desk, and its replies. Between nodes and from the command line, a call travels as the records of a
 //! Produce request, as one to a service does. New variants go to the end.
 
+use std::fmt;
+use std::ops::Range;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +38,8 @@ pub enum Verb {
     Describe,
     /// Puts finished records back. Any node takes this.
     Revive(Vec<u64>),
+    /// Like [`Self::Take`], for a response that has the records below this offset already. It never goes to another node.
+    TakeFrom(Want, u64),
 }
 
 /// The limits of a [`Verb::Take`].
@@ -110,7 +115,8 @@ pub enum Reply {
     Taken {
         /// Ascending.
         acquired: Vec<Acquired>,
-        /// Whether this is a record's last delivery, which should go without company.
+        /// Whether this is a record's last delivery, which should go without company. Without records:
+        /// whether the next one needs a response of its own.
         is_alone: bool,
     },
     /// See [`Verb::Describe`].
@@ -142,6 +148,47 @@ pub struct Status {
     pub counts: Counts,
     /// What keeps it from going on.
     pub problem: Option<String>,
+    /// Since the group's origin. It follows the encoded reply, where older releases do not look.
+    #[serde(skip)]
+    pub expired: Expiry,
+}
+
+/// Records that retention or DeleteRecords has removed before they were finished. Unread offsets count as records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Expiry {
+    /// Their number.
+    pub count: u64,
+    /// None has a lower offset.
+    pub first: u64,
+    /// None has a higher offset.
+    pub last: u64,
+}
+
+impl Expiry {
+    pub(crate) fn of(offset: u64) -> Self {
+        Self { count: 1, first: offset, last: offset }
+    }
+
+    pub(crate) fn among(count: u64, offsets: Range<u64>) -> Self {
+        Self { count, first: offsets.start, last: offsets.end.saturating_sub(1) }
+    }
+
+    pub(crate) fn add(&mut self, more: Self) {
+        if self.count == 0 {
+            *self = more;
+        } else if more.count > 0 {
+            let count = self.count.saturating_add(more.count);
+            *self = Self { count, first: self.first.min(more.first), last: self.last.max(more.last) };
+        }
+    }
+}
+
+impl fmt::Display for Expiry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { count, first, last } = self;
+        write!(f, "{count} of the records at offsets {first} to {last} expired: ")?;
+        f.write_str("retention or DeleteRecords removed them before they were finished")
+    }
 }
 
 impl Status {
@@ -200,6 +247,9 @@ impl Reply {
     pub(crate) fn encode_after(&self, records: Vec<u8>) -> Bytes {
         let at = records.len() as u32;
         let mut bytes = postcard::to_extend(self, records).expect("a vector takes everything");
+        if let Self::Status(status) = self {
+            bytes = postcard::to_extend(&status.expired, bytes).expect("a vector takes everything");
+        }
         bytes.extend(at.to_le_bytes());
         bytes.into()
     }
@@ -209,7 +259,11 @@ impl Reply {
         let read = || {
             let (rest, at) = bytes.split_last_chunk()?;
             let at = u32::from_le_bytes(*at) as usize;
-            Some((postcard::from_bytes(rest.get(at..)?).ok()?, bytes.slice(..at)))
+            let (mut reply, behind) = postcard::take_from_bytes(rest.get(at..)?).ok()?;
+            if let Self::Status(status) = &mut reply {
+                status.expired = postcard::from_bytes(behind).unwrap_or_default();
+            }
+            Some((reply, bytes.slice(..at)))
         };
         read().unwrap_or((Self::Doubtful, Bytes::new()))
     }

@@ -42,6 +42,10 @@ impl<C> Workers<C> {
         self.known.is_empty()
     }
 
+    pub fn are_waiting(&self) -> bool {
+        !self.watches.is_empty()
+    }
+
     fn see(&mut self, now: Instant, worker: u64) -> &mut Worker {
         let known = self.known.entry(worker).or_insert(Worker { seen: now, took: None });
         known.seen = now;

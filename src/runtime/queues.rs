@@ -20,6 +20,9 @@ pub(crate) struct Summary {
     pub oldest_age_ms: Option<i64>,
     #[serde(skip)]
     pub counts: Counts,
+    /// The page does not get this from other nodes, and shows it among the problems.
+    #[serde(skip)]
+    pub expired_records: u64,
     pub problems: Vec<String>,
 }
 
@@ -38,6 +41,7 @@ impl Summary {
             (&mut self.in_flight, of.in_flight),
             (&mut self.delayed, of.delayed),
             (&mut self.retried, of.retried),
+            (&mut self.expired_records, of.expired.count),
             (&mut self.dying, of.dying),
             (&mut self.counts.delivered, of.counts.delivered),
             (&mut self.counts.accepted, of.counts.accepted),

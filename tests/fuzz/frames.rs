@@ -5,8 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater_shards::batch::{Attributes, BatchWriter};
 use highwater_shards::ids::Offset;
-use highwater_shards::mail::{Answer, Appended, Op, PartitionError, ReadEnds, ReadError, ReadOut};
-use highwater_sim::checkers::batches::offsets;
+use highwater_shards::mail::{
+    Answer, Appended, Locate, Located, Op, PartitionError, ReadEnds, ReadError, ReadOut,
+};
+use highwater_sim::checkers::batches::{offsets, split as split_batches};
 
 /// Ends each frame. With lengths in front, nearly every insertion would spoil all later frames.
 const END: u8 = 0xa5;
@@ -47,7 +49,7 @@ impl Log {
         let (log_start, high_watermark) = (self.start, self.end());
         match op {
             Op::Append { records, .. } => {
-                self.append(&records);
+                split_batches(&records).for_each(|batch| self.append(batch));
                 Answer::Appended(Ok(Appended {
                     base_offset: high_watermark,
                     log_start,
@@ -70,6 +72,11 @@ impl Log {
                 error: PartitionError::OffsetOutOfRange,
                 ends: Some(ReadEnds { high_watermark, log_start }),
             })),
+            Op::Locate { at: Locate::Earliest, .. } => Answer::Located(Ok(Some(Located {
+                offset: log_start,
+                timestamp_ms: None,
+                leader_epoch: None,
+            }))),
             op => Answer::refusal(&op, PartitionError::TimedOut),
         }
     }

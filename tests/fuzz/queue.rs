@@ -6,7 +6,7 @@ use bytes::Bytes;
 use highwater::metadata::group_config::{DEAD_LETTERS, DELIVER_AT_HEADER, GroupConfig, ShareSettings};
 use highwater::metadata::queues::Origin;
 use highwater_queues::wire::{Call, Kind, Reply, Verb, Verdict, Want};
-use highwater_queues::{Context, Desk, Limits, Output, Place, Terms};
+use highwater_queues::{Context, Desk, Limits, Output, Paging, Place, QueueBudget, Terms};
 use highwater_shards::batch::{Attributes, BatchWriter};
 use highwater_shards::ids::{NodeId, PartitionId, Revision};
 use highwater_shards::time::Instant;
@@ -32,7 +32,9 @@ impl Queue {
         let (calls, entries): (Vec<_>, Vec<_>) = frames::split(file).partition(|frame| Call::is_one(frame));
         let (mut batch, mut ledger) = (BatchWriter::default(), Log::default());
         entries.into_iter().for_each(|entry| ledger.push(&[], entry));
-        for due in ["0", "0", "0", "0", "0", "0", "900", "60000"] {
+        for due in
+            ["0", "0", "0", "0", "0", "0", "0", "900", "60000", "700", "1500", "800", "1400", "1300", "50000"]
+        {
             batch.push(0, None, Some(b"job"), &[(DELIVER_AT_HEADER.as_bytes(), Some(due.as_bytes()))]);
         }
         let records = Log { batches: vec![batch.finish(Attributes::default(), None)], ..Log::default() };
@@ -44,10 +46,13 @@ impl Queue {
             leader_epoch: 1,
             settings,
             letters_to: Some(Ok(PartitionId::default())),
+            paging: Paging::Enabled,
+            is_compacted: false,
         };
-        let cx = Context { now: Instant::ZERO, wall_ms: 0, may_lead: true, is_tight: false };
+        let cx =
+            Context { now: Instant::ZERO, wall_ms: 0, may_lead: true, budget: QueueBudget::alone(4 << 10) };
         let mut queue = Self {
-            desk: Desk::new(NodeId(1), "t".into(), 0).with_limits(&Limits::SMALL),
+            desk: Desk::new(NodeId(1), "t".into(), PartitionId::default()).with_limits(&Limits::SMALL),
             cx,
             records,
             ledger,
@@ -72,6 +77,7 @@ impl Queue {
         while let Some(output) = self.desk.poll_output() {
             match output {
                 Output::Respond(caller, reply) => self.replies.push((caller, reply)),
+                Output::EnablePaging | Output::Warn(..) => {}
                 Output::NewProducer(ticket) => self.desk.on_producer(self.cx, ticket, Ok(1)),
                 Output::Run(ticket, Place::Records, op) => {
                     self.desk.on_answer(self.cx, ticket, self.records.run(op))
@@ -117,8 +123,9 @@ impl Target for Worked {
         );
         let ledger =
             frames::join(queue.ledger.batches.iter().filter_map(|batch| records(batch).next()?.value));
+        assert!(frames::split(&ledger).any(|entry| entry[0] == 2), "the ledger has pages");
         let replies = frames::join(queue.replies.iter().map(|(_, reply)| reply));
-        vec![("ledger", [&ledger[..], &calls].concat()), ("calls", calls), ("replies", replies)]
+        vec![("pages", [&ledger[..], &calls].concat()), ("calls", calls), ("replies", replies)]
     }
 
     fn hostile(&self, _: &mut Rng, bytes: &[u8]) -> Result<(), String> {

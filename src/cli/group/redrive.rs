@@ -1,12 +1,14 @@
 //! `highwater group redrive`: puts the records that a group's dead letters name back into its queue.
 //!
 //! Nothing is published again, so other groups of the topic see no copy. The command keeps its place among the dead
-//! letters as the offsets of a consumer group of its own.
+//! letters as the offsets of a consumer group of its own. It tries each right before it puts a record back, because what
+//! it has put back without storing its place would come back again with the next run.
 
 use std::collections::BTreeMap;
 use std::io::Write;
 
 use highwater_queues::wire::{Call, Reply, Verb};
+use highwater_shards::ids::TopicId;
 use serde_json::json;
 
 use super::args::RedriveArgs;
@@ -35,31 +37,74 @@ fn letters_topic(node: &NodeArgs, group: &str) -> Result<String, Failure> {
     })
 }
 
+/// The partition that a letter names. The letters of older releases have no id of the topic.
+type LetterSource = (Partition, Option<TopicId>);
+
 /// Returns the record that a dead letter of this group names.
-fn named(letter: &Read<'_>, group: &str) -> Option<(Partition, u64)> {
+fn named(letter: &Read<'_>, group: &str) -> Option<(LetterSource, u64)> {
     let header = |name: &str| {
         let is_it = |(own, _): &(&[u8], _)| own.strip_prefix(b"__dlq.errors.") == Some(name.as_bytes());
         str::from_utf8(letter.headers().find(is_it)?.1?).ok()
     };
     let partition = (header("topic")?.to_owned(), header("partition")?.parse().ok()?);
-    Some((partition, header("offset")?.parse().ok()?)).filter(|_| header("group") == Some(group))
+    let id = header("topic.id").map(|id| u128::from_str_radix(id, 16).map(TopicId)).transpose().ok()?;
+    Some(((partition, id), header("offset")?.parse().ok()?)).filter(|_| header("group") == Some(group))
+}
+
+/// Returns the timestamp of a partition's first record.
+fn oldest_ms(node: &NodeArgs, at: &Partition) -> Result<Option<i64>, Failure> {
+    let (mut client, target) = (node.connect()?, Target { topic: at.0.clone(), partition: None });
+    let known = metadata(&mut client, Some(std::slice::from_ref(&target.topic)))?;
+    let Some(&(Some(start), _)) = offsets(&known, &mut ask_offsets(node)).get(at) else { return Ok(None) };
+    let records = Router::new(&mut client, node, &target)?.retry(|router| router.read(at.1, start))?;
+    Ok(records.iter().next().map(|record| record.timestamp_ms()))
+}
+
+/// Returns how many of these letters are the group's, and how many of their records are back.
+fn put_back(node: &NodeArgs, group: &str, letters: &[Read<'_>]) -> Result<(usize, usize), Failure> {
+    let mut wanted = BTreeMap::<_, Vec<_>>::new();
+    for letter in letters {
+        if let Some((source, offset)) = named(letter, group) {
+            wanted.entry(source).or_default().push((offset, letter.timestamp_ms()));
+        }
+    }
+    let (own, mut back) = (wanted.values().map(Vec::len).sum(), 0);
+    for (source @ (partition, id), all) in &mut wanted {
+        revive(node, group, source, Vec::new())?;
+        // A letter that is older than a topic's first record is about an earlier topic of that name.
+        if id.is_none()
+            && let Some(oldest_ms) = oldest_ms(node, partition)?
+        {
+            all.retain(|(_, written_ms)| *written_ms >= oldest_ms);
+        }
+    }
+    for (source, all) in wanted {
+        back += revive(node, group, &source, all.into_iter().map(|(offset, _)| offset).collect())?;
+    }
+    Ok((own, back))
 }
 
 /// Returns how many of the records are back.
 fn revive(
     node: &NodeArgs,
     group: &str,
-    (topic, index): &Partition,
-    offsets: &[u64],
+    ((topic, index), id): &LetterSource,
+    offsets: Vec<u64>,
 ) -> Result<usize, Failure> {
+    let call = Call::new(group, 0, Verb::Revive(offsets)).encode();
+    // From version 13 on, a request names its topic by id.
+    let (lowest, highest) = if id.is_some() { (13, 13) } else { (9, 12) };
     retry(node, || {
-        let records = Some(Call::new(group, 0, Verb::Revive(offsets.to_vec())).encode());
-        let partition_data = vec![PartitionProduceData { index: *index, records }];
-        let topic_data =
-            vec![TopicProduceData { name: topic.as_str().into(), partition_data, ..Default::default() }];
+        let partition_data = vec![PartitionProduceData { index: *index, records: Some(call.clone()) }];
+        let topic_data = vec![TopicProduceData {
+            name: topic.as_str().into(),
+            topic_id: id.unwrap_or_default(),
+            partition_data,
+        }];
         let request =
             ProduceRequest { acks: -1, timeout_ms: node.timeout_ms(), topic_data, ..Default::default() };
-        let answer = node.connect()?.call_up_to(9, 12, &request).map_err(AttemptError::of_broker)?;
+        let answer =
+            node.connect()?.call_up_to(lowest, highest, &request).map_err(AttemptError::of_broker)?;
         let told = answer
             .responses
             .into_iter()
@@ -69,7 +114,7 @@ fn revive(
         match (told.error_code, Reply::decode(&told.service_response).0) {
             (0, Reply::Revived(count)) => Ok(count as usize),
             // The topic was deleted.
-            (3, _) => Ok(0),
+            (3 | 100, _) => Ok(0),
             (0 | 6 | 7, _) => Err(AttemptError::Transient(refusal(format!(
                 "{}:{index} takes no more records now: see `highwater group describe`, and run this again later",
                 printable(topic)
@@ -93,28 +138,21 @@ pub(super) fn run(RedriveArgs { group, node }: &RedriveArgs, out: &mut dyn Write
             return Err(refusal(format!("{}:{} has no leader", at.0, at.1)));
         };
         let mut from = done.get(&at).map_or(start, |done| start.max(*done));
+        let mut store = |place: i64| {
+            let refusals = commit(&mut keeper, &own, &BTreeMap::from([(at.clone(), place)]))?;
+            refusals.into_values().next().map_or(Ok(()), |code| Err(refused(&own, code)))
+        };
+        store(from)?;
         // What dies again meanwhile lies behind `end`.
         while from < end {
-            let (records, mut wanted) =
-                (router.retry(|router| router.read(at.1, from))?, BTreeMap::<_, Vec<_>>::new());
-            for letter in records.iter().filter(|letter| letter.offset().cast_signed() < end) {
-                named(&letter, group)
-                    .into_iter()
-                    .for_each(|(of, offset)| wanted.entry(of).or_default().push(offset));
-            }
-            for (partition, all) in wanted {
-                letters += all.len();
-                back += all
-                    .chunks(OFFSETS_AT_ONCE)
-                    .map(|some| revive(node, group, &partition, some))
-                    .sum::<Result<usize, _>>()?;
+            let records = router.retry(|router| router.read(at.1, from))?;
+            let found = Vec::from_iter(records.iter().filter(|letter| letter.offset().cast_signed() < end));
+            for some in found.chunks(OFFSETS_AT_ONCE) {
+                let (named, revived) = put_back(node, group, some)?;
+                (letters, back) = (letters + named, back + revived);
+                store(some[some.len() - 1].offset().cast_signed() + 1)?;
             }
             from = records.next_offset().cast_signed().clamp(from + 1, end);
-            if let Some(code) =
-                commit(&mut keeper, &own, &BTreeMap::from([(at.clone(), from)]))?.into_values().next()
-            {
-                return Err(refused(&own, code));
-            }
         }
     }
     if node.json {

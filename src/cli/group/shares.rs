@@ -69,13 +69,14 @@ pub(super) fn alter(
 }
 
 pub(super) fn describe(client: &mut Connection, group: &DescribedGroup) -> Result<(String, Value), Failure> {
-    const FIGURES: [(&str, &str); 6] = [
+    const FIGURES: [(&str, &str); 7] = [
         ("PARTITION", "partition"),
         ("START", "start_offset"),
         ("WAITING", "waiting"),
         ("IN FLIGHT", "in_flight"),
         ("DELAYED", "delayed"),
         ("RETRIED", "retried"),
+        ("EXPIRED", "expired"),
     ];
     let mut columns = vec![("TOPIC", Align::Left)];
     columns.extend(FIGURES.map(|(title, _)| (title, Align::Right)));
@@ -84,14 +85,26 @@ pub(super) fn describe(client: &mut Connection, group: &DescribedGroup) -> Resul
         (Table::new(&columns), Summary::default(), Vec::new(), clock::wall_ms());
     for ((topic, index), status) in statuses(client, &group.group_id)? {
         whole.add(&topic, index.cast_unsigned(), status.as_ref(), now_ms);
-        let row = Summary::row(&topic, index.cast_unsigned(), status.as_ref(), now_ms);
-        let [partition, start, waiting, in_flight, delayed, retried] =
+        let mut row = Summary::row(&topic, index.cast_unsigned(), status.as_ref(), now_ms);
+        row["expired"] = json!(status.as_ref().map(|status| status.expired.count));
+        let [partition, start, waiting, in_flight, delayed, retried, expired] =
             FIGURES.map(|(_, key)| or_dash(row[key].as_u64()));
         let oldest = or_dash(row["oldest_age_ms"].as_i64().map(|ms| format!("{} s", ms / 1000)));
         let tried = status.and_then(|status| status.most_tried);
         let tried =
             or_dash(tried.map(|(offset, times)| format!("offset {offset}, {}", count(times, "time"))));
-        table.row([printable(&topic), partition, start, waiting, in_flight, delayed, retried, oldest, tried]);
+        table.row([
+            printable(&topic),
+            partition,
+            start,
+            waiting,
+            in_flight,
+            delayed,
+            retried,
+            expired,
+            oldest,
+            tried,
+        ]);
         rows.push(row);
     }
     let (name, state, members) = (&group.group_id, &group.group_state, group.members.len());

@@ -2,11 +2,14 @@
 //!
 //! All acknowledgements go out at once. Partitions are asked for records one after the other, because a record that is
 //! locked cannot be left out of the response. The response waits until the acknowledgements are stored.
+//!
+//! A response that waits for `fetch.min.bytes` keeps the records that it has, and their locks run meanwhile.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use highwater_metadata::image::Image;
 use highwater_queues::wire::{Kind, Reply, Verb, Verdict, Want};
 use highwater_shards::front::Cx;
@@ -34,12 +37,16 @@ pub(crate) struct ShareFetch {
     closes: bool,
     /// What the response still has room for.
     want: Want,
+    /// What it still lacks of the client's minimum.
+    lacking_bytes: usize,
     deadline: Instant,
+    /// Whether there is no room for its session. It says so only at its deadline, since clients ask again at once.
+    is_over_limit: bool,
     told: BTreeMap<PartitionId, FetchedPartition>,
     settled: Vec<PartitionId>,
     settling: usize,
     taking: Option<PartitionId>,
-    /// Once there are records or errors, so many more partitions are looked at, and then the response is sent.
+    /// Once there are enough records, or errors, so many more partitions are looked at, and then the response is sent.
     turns_left: Option<usize>,
     has_timer: bool,
 }
@@ -99,19 +106,23 @@ impl ShareFetch {
             }
         };
         let mut fetch = Self::default();
-        if let Err(code) = fetch.enter(kafka, cx, header, sessions, &request) {
-            let response =
-                ShareFetchResponse { error_code: kafka.error_code(header, code), ..Default::default() };
-            return Ok(Step::Answer(encode(header, response)));
+        let deadline =
+            limits.1.min(header.arrived + Duration::from_millis(request.max_wait_ms.max(0) as u64));
+        match fetch.enter(kafka, cx, header, sessions, &request) {
+            Ok(()) => {}
+            Err(ErrorCode::ShareSessionLimitReached) if cx.now < deadline => {
+                cx.set_timer(header.whole(), deadline);
+                return Ok(Step::Wait(Self { is_over_limit: true, ..Self::default() }));
+            }
+            Err(code) => return Ok(Step::Answer(refusal(kafka, header, code))),
         }
         fetch.settle(kafka, cx, header, sessions, &request);
-        if !(fetch.closes || request.is_renew_ack || header.throttle_ms > 0) {
+        if !(fetch.closes || request.is_renew_ack || request.max_bytes == 0 || header.throttle_ms > 0) {
             let (records, bytes) =
                 (request.max_records.max(0).cast_unsigned(), request.max_bytes.max(0).cast_unsigned());
             let bytes = bytes.min(kafka.config.fetch_bytes_max).min(limits.0.try_into().unwrap_or(u32::MAX));
             fetch.want = Want { records, bytes, has_company: false };
-            fetch.deadline =
-                limits.1.min(header.arrived + Duration::from_millis(request.max_wait_ms.max(0) as u64));
+            (fetch.deadline, fetch.lacking_bytes) = (deadline, request.min_bytes.max(0) as usize);
         }
         Ok(fetch.proceed(kafka, cx, header, sessions, true).map_or(Step::Wait(fetch), Step::Answer))
     }
@@ -156,10 +167,9 @@ impl ShareFetch {
             }
         }
         for topic in request.forgotten_topics_data.iter().filter(|_| !self.closes) {
-            topic
-                .partitions
-                .iter()
-                .for_each(|index| sessions.forget(kafka, self.session, partition_id(topic.topic_id, *index)));
+            topic.partitions.iter().for_each(|index| {
+                sessions.forget(kafka, cx.view, self.session, partition_id(topic.topic_id, *index))
+            });
         }
         Ok(())
     }
@@ -238,6 +248,10 @@ impl ShareFetch {
         }
         let (id, session) = (self.taking.take()?, sessions.all.get_mut(&self.session)?);
         match reply {
+            Reply::Taken { acquired, is_alone: true } if acquired.is_empty() => {
+                session.partitions.insert(id, State::Woken);
+                self.turns_left.get_or_insert(session.partitions.len() - 1);
+            }
             Reply::Taken { acquired, .. } if acquired.is_empty() => sessions.watch(cx, self.session, id),
             Reply::Taken { acquired, is_alone } => {
                 let count: u64 = acquired.iter().map(|run| run.last - run.first + 1).sum();
@@ -245,9 +259,22 @@ impl ShareFetch {
                 let left =
                     if is_alone || bytes == 0 { 0 } else { self.want.records.saturating_sub(count as u32) };
                 self.want = Want { records: left, bytes, has_company: true };
-                self.turns_left.get_or_insert(session.partitions.len() - 1);
+                self.lacking_bytes = self.lacking_bytes.saturating_sub(records.len());
+                if self.lacking_bytes == 0 {
+                    self.turns_left.get_or_insert(session.partitions.len() - 1);
+                } else {
+                    // The worker keeps most of its time.
+                    let lock = Duration::from_millis(session.lock_ms(cx.view) as u64);
+                    self.deadline = self.deadline.min(cx.now + lock / 4);
+                }
                 let told = self.tell(id);
-                told.records = records;
+                told.records = if told.records.is_empty() {
+                    records
+                } else {
+                    let mut all = BytesMut::from(std::mem::take(&mut told.records));
+                    all.extend_from_slice(&records);
+                    all.freeze()
+                };
                 told.acquired_records.extend(acquired.into_iter().map(|run| AcquiredRecords {
                     first_offset: run.first.cast_signed(),
                     last_offset: run.last.cast_signed(),
@@ -280,6 +307,10 @@ impl ShareFetch {
         sessions: &mut ShareSessions,
         is_rested: bool,
     ) -> Option<Parts> {
+        if self.is_over_limit {
+            cx.cancel_timer(header.whole());
+            return Some(refusal(kafka, header, ErrorCode::ShareSessionLimitReached));
+        }
         if self.taking.is_some() {
             return None;
         }
@@ -310,7 +341,11 @@ impl ShareFetch {
                 continue;
             }
             session.partitions.insert(id, State::Due);
-            session.call(cx, id, header.token(TAKE), Verb::Take(self.want));
+            let verb = match self.told.get(&id).and_then(|told| told.acquired_records.last()) {
+                Some(run) => Verb::TakeFrom(self.want, run.last_offset.cast_unsigned() + 1),
+                None => Verb::Take(self.want),
+            };
+            session.call(cx, id, header.token(TAKE), verb);
             self.taking = Some(id);
             return None;
         }
@@ -379,6 +414,10 @@ impl ShareFetch {
         }
         response
     }
+}
+
+fn refusal(kafka: &mut Kafka, header: &Header, code: ErrorCode) -> Parts {
+    encode(header, ShareFetchResponse { error_code: kafka.error_code(header, code), ..Default::default() })
 }
 
 fn encode(header: &Header, mut response: ShareFetchResponse) -> Parts {

@@ -31,6 +31,8 @@ pub(super) enum State {
     Watching(u64),
     /// Its leader does not serve it at the moment.
     Resting,
+    /// The client takes no more from it, and may still hold locks there, which end with the session.
+    Forgotten,
 }
 
 #[derive(Debug)]
@@ -126,21 +128,25 @@ impl ShareSessions {
     }
 
     pub(super) fn add(&mut self, kafka: &mut Kafka, number: u64, id: PartitionId) -> Result<(), ErrorCode> {
-        if let Some(session) =
-            self.all.get_mut(&number).filter(|session| !session.partitions.contains_key(&id))
-        {
-            count(kafka, 1)?;
-            session.partitions.insert(id, State::Due);
+        let Some(session) = self.all.get_mut(&number) else { return Ok(()) };
+        match session.partitions.get(&id) {
+            None => count(kafka, 1)?,
+            Some(State::Forgotten) => {}
+            Some(_) => return Ok(()),
         }
+        session.partitions.insert(id, State::Due);
         Ok(())
     }
 
     /// The worker can still settle what it holds there.
-    pub(super) fn forget(&mut self, kafka: &mut Kafka, number: u64, id: PartitionId) {
-        let Some(state) = self.all.get_mut(&number).and_then(|session| session.partitions.remove(&id)) else {
-            return;
-        };
-        kafka.share_session_items -= 1;
+    pub(super) fn forget(&mut self, kafka: &mut Kafka, image: &Image, number: u64, id: PartitionId) {
+        let Some(session) = self.all.get_mut(&number) else { return };
+        let Some(state) = session.partitions.remove(&id) else { return };
+        if image.partition(id).is_some_and(|partition| partition.leader == Some(kafka.config.node)) {
+            session.partitions.insert(id, State::Forgotten);
+        } else {
+            kafka.share_session_items -= 1;
+        }
         if let State::Watching(watch) = state {
             self.watches.remove(&watch);
         }

@@ -98,3 +98,58 @@ fn a_waiting_fetch_makes_way_for_the_next_request_and_epochs_are_checked() {
     let codes = client.frames().into_iter().map(|frame| decoded::<ShareFetchRequest>(2, &frame).1.error_code);
     assert!(codes.eq([0, 123]));
 }
+
+#[test]
+fn a_fetch_waits_for_its_minimum_unless_the_next_record_needs_a_response_of_its_own() {
+    let mut client = Client::new();
+    client.request(2, 1, &ShareFetchRequest { min_bytes: 1000, ..fetch(0, &[0], &[]) });
+    let token = client.calls()[0].0;
+    client.desk(token, taken(3));
+    let [(token, 0, Verb::TakeFrom(Want { records: 7, .. }, 3))] = client.calls()[..] else { panic!() };
+    client.desk(token, taken(0));
+    let [(watch, 0, Verb::Watch(_))] = client.calls()[..] else { panic!() };
+    assert!(client.frames().is_empty());
+    client.desk(watch, wire::Reply::Done);
+    let token = client.calls()[0].0;
+    client.desk(token, wire::Reply::Taken { acquired: Vec::new(), is_alone: true });
+    assert_eq!(
+        client.response::<ShareFetchRequest>(2).1.responses[0].partitions[0].acquired_records.len(),
+        1
+    );
+}
+
+#[test]
+fn a_fetch_without_room_for_its_session_waits_before_it_says_so() {
+    let mut client = Client::new();
+    let open = |member: usize, max_wait_ms| ShareFetchRequest {
+        member_id: Some(member.to_string()),
+        max_wait_ms,
+        ..fetch(0, &[], &[])
+    };
+    let refused = (0..100).find(|member| client.ask(&open(*member, 0)).error_code == 133).unwrap();
+    client.request(2, 1, &open(refused, 500));
+    assert!(client.frames().is_empty());
+    client.request(2, 2, &open(refused, 0));
+    assert!(
+        client
+            .frames()
+            .iter()
+            .map(|frame| decoded::<ShareFetchRequest>(2, frame).1.error_code)
+            .eq([133, 133])
+    );
+}
+
+#[test]
+fn locks_in_a_forgotten_partition_end_with_the_session() {
+    let mut client = Client::new();
+    client.request(2, 1, &fetch(0, &[0], &[]));
+    let token = client.calls()[0].0;
+    client.desk(token, taken(10));
+    let mut request = fetch(1, &[], &[]);
+    request.forgotten_topics_data.push(Default::default());
+    request.forgotten_topics_data[0].topic_id = partition(0).topic;
+    request.forgotten_topics_data[0].partitions.push(0);
+    client.request(2, 2, &request);
+    client.hang_up();
+    assert!(matches!(client.calls()[..], [(_, 0, Verb::Leave)]));
+}

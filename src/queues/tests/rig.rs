@@ -8,28 +8,32 @@ use highwater_metadata::group_config::{DELIVER_AT_HEADER, GroupConfig, ShareSett
 use highwater_metadata::queues::Origin;
 use highwater_shards::batch::{self, Attributes, BatchWriter};
 use highwater_shards::ids::{NodeId, Offset, PartitionId, Revision};
-use highwater_shards::mail::{Answer, Appended, Op, PartitionError, ReadEnds, ReadError, ReadOut};
+use highwater_shards::mail::{Answer, Appended, Located, Op, PartitionError, ReadEnds, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 
 use crate::wire::{Acquired, Call, Reply, Status, Verb, Want};
-use crate::{Context, Desk, Limits, Output, Place, Terms};
+use crate::{Context, Desk, Limits, Output, Paging, Place, QueueBudget, Terms};
 
-/// Batches by the offset behind each.
+/// Batches by the offset behind each, the start of the log, and how many reads it has had.
 #[derive(Default)]
-pub struct Log(pub BTreeMap<u64, Bytes>);
+pub struct Log(pub BTreeMap<u64, Bytes>, pub u64, pub usize);
 
 impl Log {
     pub fn end(&self) -> u64 {
         self.0.keys().next_back().copied().unwrap_or(0)
     }
 
-    fn append(&mut self, batch: &[u8]) -> Offset {
-        let base = self.end();
-        self.0.insert(
-            base + batch::parse_header(batch).unwrap().offsets(),
-            [&base.to_be_bytes(), &batch[8..]].concat().into(),
-        );
-        Offset(base)
+    fn append(&mut self, mut batches: &[u8]) -> Offset {
+        let first = self.end();
+        while let Ok(header) = batch::parse_header(batches) {
+            let (base, batch) = (self.end(), batches.split_off(..header.len as usize).unwrap());
+            self.0.insert(base + header.offsets(), [&base.to_be_bytes(), &batch[8..]].concat().into());
+        }
+        Offset(first)
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.0.range(self.1 + 1..).map(|(_, batch)| batch.len()).sum()
     }
 
     pub fn append_value(&mut self, value: &[u8]) {
@@ -39,7 +43,7 @@ impl Log {
     }
 
     fn run(&mut self, op: Op) -> Answer {
-        let (log_start, high_watermark) = (Offset::ZERO, Offset(self.end()));
+        let (log_start, high_watermark) = (Offset(self.1), Offset(self.end()));
         match op {
             Op::Append { records, .. } => Answer::Appended(Ok(Appended {
                 base_offset: self.append(&records),
@@ -47,13 +51,25 @@ impl Log {
                 throttle: Duration::ZERO,
                 log_append_ms: None,
             })),
-            Op::Read { offset, .. } if offset > high_watermark => Answer::Read(Err(ReadError {
-                error: PartitionError::OffsetOutOfRange,
-                ends: Some(ReadEnds { high_watermark, log_start }),
-            })),
+            Op::Read { offset, .. } if offset > high_watermark || offset < log_start => {
+                Answer::Read(Err(ReadError {
+                    error: PartitionError::OffsetOutOfRange,
+                    ends: Some(ReadEnds { high_watermark, log_start }),
+                }))
+            }
             Op::Read { offset, .. } => {
+                self.2 += 1;
                 let records = self.0.range(offset.0 + 1..).take(1).map(|(_, batch)| batch.clone()).collect();
-                Answer::Read(Ok(ReadOut { records, high_watermark, ..ReadOut::default() }))
+                Answer::Read(Ok(ReadOut { records, high_watermark, log_start, ..ReadOut::default() }))
+            }
+            Op::Locate { .. } => Answer::Located(Ok(Some(Located {
+                offset: log_start,
+                timestamp_ms: None,
+                leader_epoch: None,
+            }))),
+            Op::DeleteRecords { before, .. } => {
+                self.1 = before.unwrap().0;
+                Answer::Deleted(Ok(Offset(self.1)))
             }
             op => Answer::refusal(&op, PartitionError::TimedOut),
         }
@@ -65,8 +81,10 @@ pub struct Rig {
     pub records: Log,
     pub ledger: Log,
     pub letters: Log,
-    terms: Terms,
-    desk: Desk<()>,
+    /// For the next election.
+    pub terms: Terms,
+    pub warnings: Vec<String>,
+    pub desk: Desk<()>,
     reply: Option<Reply>,
 }
 
@@ -82,6 +100,8 @@ impl Rig {
             leader_epoch: 0,
             settings,
             letters_to,
+            paging: Paging::Enabled,
+            is_compacted: false,
         };
         let (now, records, ledger, letters) = Default::default();
         let mut rig = Self {
@@ -90,7 +110,8 @@ impl Rig {
             ledger,
             letters,
             terms,
-            desk: Desk::new(NodeId(0), "t".into(), 0),
+            desk: Desk::new(NodeId(0), "t".into(), PartitionId::default()),
+            warnings: Vec::new(),
             reply: None,
         };
         rig.elect(1);
@@ -99,7 +120,8 @@ impl Rig {
 
     /// Replaces the desk with that of another node, which leads in this epoch.
     pub fn elect(&mut self, leader_epoch: u32) {
-        self.desk = Desk::new(NodeId(leader_epoch), "t".into(), 0).with_limits(&Limits::SMALL);
+        self.desk =
+            Desk::new(NodeId(leader_epoch), "t".into(), PartitionId::default()).with_limits(&Limits::SMALL);
         let groups = [("g".to_owned(), Terms { leader_epoch, ..self.terms.clone() })];
         self.desk.set_groups(self.context(), Revision(1), groups.into());
     }
@@ -109,7 +131,12 @@ impl Rig {
     }
 
     fn context(&self) -> Context {
-        Context { now: self.now, wall_ms: self.wall_ms(), may_lead: true, is_tight: false }
+        Context {
+            now: self.now,
+            wall_ms: self.wall_ms(),
+            may_lead: true,
+            budget: QueueBudget::alone(1 << 20),
+        }
     }
 
     /// Appends one batch of records with these keys and times.
@@ -135,6 +162,8 @@ impl Rig {
         while let Some(output) = self.desk.poll_output() {
             match output {
                 Output::Respond((), reply) => self.reply = Some(Reply::decode(&reply).0),
+                Output::EnablePaging => panic!("no test needs that"),
+                Output::Warn(_, words) => self.warnings.push(words),
                 Output::NewProducer(ticket) => self.desk.on_producer(cx, ticket, Ok(1)),
                 Output::Run(ticket, Place::Records, op) => {
                     self.desk.on_answer(cx, ticket, self.records.run(op))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Exposition, Family, counter, gauge};
 use crate::runtime::queues::{Led, Summary};
 
-const QUEUES: [Family<Summary>; 13] = [
+const QUEUES: [Family<Summary>; 14] = [
     gauge("queue_waiting_records", "Records that wait for a worker, or for their key.", |q| q.waiting),
     gauge("queue_in_flight_records", "Records that workers hold.", |q| q.in_flight),
     gauge("queue_delayed_records", "Records that wait for a time.", |q| q.delayed),
@@ -27,6 +27,11 @@ const QUEUES: [Family<Summary>; 13] = [
         q.counts.expired
     }),
     counter("queue_exhausted_total", "Records that reached the limit of deliveries.", |q| q.counts.exhausted),
+    counter(
+        "queue_expired_records_total",
+        "Unfinished records that retention or DeleteRecords removed.",
+        |q| q.expired_records,
+    ),
 ];
 
 pub(in crate::runtime) fn render(all: &[Led], now_ms: i64) -> String {

@@ -2,10 +2,11 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 
 use highwater::metadata::group_config::ShareSettings;
-use highwater_queues::wire::Kind;
+use highwater_queues::wire::{Expiry, Kind};
 use highwater_shards::time::Instant;
 
 use super::batches::Visibility;
@@ -37,6 +38,8 @@ pub struct Delivery {
     pub wall_ms: i64,
     /// `None` if it has changed during the call.
     pub tenure: Option<Tenure>,
+    /// The log start that this leader had confirmed to a client before the call.
+    pub log_start: u64,
 }
 
 #[derive(Default)]
@@ -97,6 +100,7 @@ impl QueueChecker {
         };
         let faults = [
             (settings.is_committed_only && job.visibility.get() == Visibility::Aborted, "is aborted"),
+            (offset < delivery.log_start, "comes after its deletion"),
             (count > settings.deliveries_max, "has passed the limit of deliveries"),
             (settings.is_timed && job.due_ms > wall_ms, "is early"),
             (self.seen.range(..offset).any(is_skipped), "overtakes one of its key"),
@@ -134,8 +138,19 @@ impl QueueChecker {
         }
     }
 
+    /// Returns a job without a key that was due at this time, and was never delivered.
+    pub fn overdue(&self, settings: &ShareSettings, offsets: Range<u64>, wall_ms: i64) -> Option<u64> {
+        let is_overdue = |(offset, seen): &(&u64, &Seen)| {
+            seen.first.is_none()
+                && seen.job.key.is_none()
+                && seen.job.due_ms <= wall_ms
+                && self.is_owed(settings, **offset, &seen.job)
+        };
+        self.seen.range(offsets).find(is_overdue).map(|(offset, _)| *offset)
+    }
+
     /// The queue says that it has finished all below `end`. `letters` are the offsets that its dead letters name.
-    pub fn audit(&self, settings: &ShareSettings, end: u64, letters: &[u64]) -> Verdict {
+    pub fn audit(&self, settings: &ShareSettings, end: u64, letters: &[u64], expired: Expiry) -> Verdict {
         if BTreeSet::from_iter(letters).len() < letters.len() {
             return Err(broken(NAME, format!("a dead letter is written twice: {letters:?}")));
         }
@@ -147,6 +162,20 @@ impl QueueChecker {
             if is_dead && !seen.is_rejected && seen.count < settings.deliveries_max {
                 return Err(broken(NAME, format!("the job at {offset} has died early")));
             }
+        }
+        // What was deleted before the group began is not the group's.
+        let begun = self.seen.range(..end).skip_while(|(_, seen)| seen.first.is_none());
+        let vanished = begun.filter(|(offset, seen)| {
+            let is_visible = seen.job.visibility.get() == Visibility::Visible;
+            **offset < self.deleted && is_visible && !seen.is_accepted && !letters.contains(offset)
+        });
+        let vanished = Vec::from_iter(vanished.map(|(offset, _)| *offset));
+        let are_named = vanished.iter().all(|offset| (expired.first..=expired.last).contains(offset));
+        if !are_named || !(vanished.len() as u64..=self.deleted).contains(&expired.count) {
+            return Err(broken(
+                NAME,
+                format!("the jobs at {vanished:?} were deleted, and the queue reports {expired:?}"),
+            ));
         }
         Ok(())
     }

@@ -51,7 +51,7 @@ pub fn hosts(apps: &Rc<Workloads>, node: usize, standing: Standing) -> Vec<Boxed
             services::SERVICE.into(),
             Arc::new(services::program()),
         )]))));
-        host.add(Box::new(Queues::new(apps.queues.limits)));
+        host.add(Box::new(Queues::new(apps.queues.limits[node])));
         Box::new(Watched(host, Rc::clone(&shared))) as BoxedHost<SimFront>
     };
     (0..shards).map(ShardId).map(host).collect()

@@ -32,12 +32,20 @@ use crate::world::{Fault, Intervention};
 pub const JOBS: &str = "jobs";
 pub const GROUP: &str = "workers";
 pub const LETTERS: &str = "dlq.jobs";
-/// What one read of [`Limits::SMALL`] adds to a queue at most.
-const READ_COST_BYTES: usize = 8 << 10;
+/// With this budget, queues take turns for each read.
+const TINY_BYTES: usize = 1 << 10;
+/// What the read and the pages that use up a budget add at most, with [`Limits::SMALL`].
+const OVERSHOOT_BYTES: usize = 3 << 10;
+/// What the metadata counts for each queue, apart from the budget.
+const QUEUE_BYTES: usize = 4 << 10;
+const DAY_MS: i64 = 86_400_000;
+/// A job that is due comes within so many deliveries to a worker that takes one every 50 ms at most.
+const OVERDUE_TAKES_MAX: usize = 40;
 
 pub struct QueueLoad {
     env: Rc<Env>,
-    pub limits: &'static Limits,
+    /// Those of each node.
+    pub limits: Vec<&'static Limits>,
     /// The budget of each shard's host.
     pub bytes_max: usize,
     is_compacted: bool,
@@ -47,6 +55,8 @@ pub struct QueueLoad {
     checkers: RefCell<BTreeMap<PartitionId, QueueChecker>>,
     /// How many claims to ledgers each node has sent.
     claims: RefCell<Vec<u64>>,
+    /// The log starts that each node has confirmed.
+    log_starts: RefCell<BTreeMap<(usize, PartitionId), u64>>,
 }
 
 /// A worker's session with one node.
@@ -79,9 +89,13 @@ impl QueueLoad {
         let (limits, bytes_max) = env.pick(&[
             (&Limits::USUAL, 1 << 20),
             (&Limits::SMALL, 1 << 20),
-            (&Limits::SMALL, 1 << 20),
-            (&Limits::SMALL, 1 << 10),
+            (&Limits::SMALL, 12 << 10),
+            (&Limits::SMALL, TINY_BYTES),
         ]);
+        // Leaders that defer ranges alternate with those that turn them into runs.
+        let without_pages = if bytes_max == 1 << 20 { env.pick(&[0, 700]) } else { 0 };
+        let of_node = |_| if env.chance(without_pages) { &Limits::SMALL_WITHOUT_PAGES } else { limits };
+        let limits = (0..env.config.nodes).map(of_node).collect();
         // An absence leaves a compacted partition with a single replica.
         let is_compacted = !env.config.absences && env.chance(150);
         let (claims, (is_paused, jobs, checkers)) = (vec![0; env.config.nodes].into(), Default::default());
@@ -94,6 +108,7 @@ impl QueueLoad {
             jobs,
             checkers,
             claims,
+            log_starts: RefCell::default(),
         })
     }
 
@@ -115,7 +130,7 @@ impl QueueLoad {
         let sometimes = [
             ("highwater.share.order", "key"),
             ("highwater.share.deliver.at.enable", "true"),
-            ("highwater.share.retry.backoff.ms", "50"),
+            ("highwater.share.retry.backoff.ms", env.pick(&["10", "50", "150"])),
             ("share.isolation.level", "read_committed"),
             ("errors.deadletterqueue.copy.record.enable", "true"),
             ("share.partition.max.record.locks", "7"),
@@ -160,20 +175,24 @@ impl QueueLoad {
         }
     }
 
-    /// A queue stops reading once its shard is over the budget, but brings along what it has read on another shard.
+    /// All queues of a shard have one budget.
     pub fn check_memory(&self, view: &Image, node: usize, bytes: usize) {
         if bytes > 0 {
             let topics = view.share_groups.get(GROUP).into_iter().flat_map(|group| group.keys());
             let partitions =
                 topics.filter_map(|id| view.topic_by_id(*id)).flat_map(|topic| &topic.partitions);
             let led = partitions.filter(|state| state.leader == Some(node_id(node))).count();
-            self.env.check(bytes <= led * (self.bytes_max + READ_COST_BYTES), "memory", || {
-                format!(
-                    "a shard of node {} holds {bytes} bytes for {led} queues, with a budget of {}",
-                    node_id(node),
-                    self.bytes_max
-                )
-            });
+            self.env.check(
+                led > 0 && bytes <= self.bytes_max + OVERSHOOT_BYTES + led * QUEUE_BYTES,
+                "memory",
+                || {
+                    format!(
+                        "a shard of node {} holds {bytes} bytes for {led} queues, with a budget of {}",
+                        node_id(node),
+                        self.bytes_max
+                    )
+                },
+            );
         }
     }
 
@@ -184,6 +203,12 @@ impl QueueLoad {
             join(join_all((0..2).map(|_| self.produce())), self.straddle()).await;
             for partition in env.partitions(JOBS) {
                 env.eventually(async || self.audit(partition).await).await;
+            }
+            if self.settings().is_timed
+                && !self.is_compacted
+                && self.limits.iter().all(|limits| limits.has_pages)
+            {
+                self.crowd(env.pick(&env.partitions(JOBS))).await;
             }
         };
         select(pin!(work), join_all((0..4).map(|lane| self.work(lane)))).await;
@@ -198,12 +223,28 @@ impl QueueLoad {
     }
 
     async fn produce_batch(&self, writer: &mut Writer, partition: PartitionId) {
+        let env = &self.env;
+        let (delayed, keyless) = (env.pick(&[0, 0, 200, 900]), env.pick(&[100, 100, 900]));
+        let job = |_| {
+            let key = (self.is_compacted || !env.chance(keyless)).then(|| env.below(10) as u8);
+            (key, if env.strikes(delayed) { env.wall_ms() + env.below(4500) as i64 } else { 0 })
+        };
+        let Some(base) = self.send(writer, partition, (0..=env.below(8)).map(job)).await else { return };
+        if env.config.apps.meddling && !self.is_compacted && env.strikes(30) {
+            self.delete(partition, base.saturating_sub(env.below(30))).await;
+        }
+    }
+
+    /// Sends jobs with these keys and times as one batch, and returns its offset.
+    async fn send(
+        &self,
+        writer: &mut Writer,
+        partition: PartitionId,
+        jobs: impl IntoIterator<Item = (Option<u8>, i64)>,
+    ) -> Option<u64> {
         let (env, visibility) = (&self.env, Rc::default());
         let (mut batch, first) = (BatchWriter::default(), self.jobs.borrow().len());
-        let (ids, delayed) = (first..=first + env.below(8) as usize, env.pick(&[0, 0, 200, 900]));
-        for id in ids.clone() {
-            let key = Some(env.below(12) as u8).filter(|key| *key > 1 || self.is_compacted);
-            let due_ms = if env.strikes(delayed) { env.wall_ms() + env.below(4500) as i64 } else { 0 };
+        for (id, (key, due_ms)) in (first..).zip(jobs) {
             let due = due_ms.to_string();
             let headers = [(DELIVER_AT_HEADER.as_bytes(), Some(due.as_bytes()))];
             batch.push(
@@ -215,21 +256,66 @@ impl QueueLoad {
             self.jobs.borrow_mut().push(Job { id, key, due_ms, visibility: Rc::clone(&visibility) });
             self.checker(partition).keys.extend(key.filter(|_| self.is_compacted).map(|key| (key, id)));
         }
-        if let Some(base) = writer.write(partition, batch, &visibility).await {
-            for (offset, id) in (base.0..).zip(ids) {
-                env.judge(self.checker(partition).on_placed(offset, &self.jobs.borrow()[id]));
-            }
-            if env.config.apps.meddling && !self.is_compacted && env.strikes(30) {
-                let before = base.0.saturating_sub(env.below(30)).max(self.checker(partition).deleted);
-                self.checker(partition).deleted = before;
-                env.ask_leader(partition, delete_before(Offset(before))).await;
-            }
+        let ids = first..self.jobs.borrow().len();
+        let base = writer.write(partition, batch, &visibility).await?.0;
+        for (offset, id) in (base..).zip(ids) {
+            env.judge(self.checker(partition).on_placed(offset, &self.jobs.borrow()[id]));
         }
+        Some(base)
+    }
+
+    async fn delete(&self, partition: PartitionId, before: u64) {
+        let (before, node) =
+            (before.max(self.checker(partition).deleted), self.env.leader(partition).unwrap_or(0));
+        self.checker(partition).deleted = before;
+        if let Answer::Deleted(Ok(start)) =
+            self.env.send(None, (node, partition), delete_before(Offset(before))).await
+        {
+            self.log_starts.borrow_mut().insert((node, partition), start.0);
+        }
+    }
+
+    /// Hides a few jobs among more for tomorrow than a queue has slots, and sends new ones faster than a worker takes
+    /// them. The few must come when they are due. Then it deletes the rest, which must be reported.
+    async fn crowd(self: &Rc<Self>, partition: PartitionId) {
+        let (env, mut writer) = (&self.env, Writer::new(&self.env));
+        let (due_ms, worker) = (env.wall_ms() + 1500, env.executor.number());
+        let end = async || env.eventually(async || env.high_watermark(partition).await).await.0;
+        let from = end().await;
+        for _ in 0..12 {
+            let time = |at| if at == 0 { due_ms } else { due_ms + DAY_MS + env.below(1000) as i64 };
+            self.send(&mut writer, partition, (0..8).map(|at| (None, time(at)))).await;
+        }
+        self.is_paused.set(true);
+        let (hidden, mut since, mut takes) = (from..end().await, env.now(), 0);
+        let overdue = || self.checker(partition).overdue(&self.settings(), hidden.clone(), due_ms);
+        while let Some(offset) = overdue() {
+            self.send(&mut writer, partition, [(None, 0); 8]).await;
+            let session = Session { worker, node: env.leader(partition).unwrap_or(0), partition };
+            let (is_due, delivered) = (env.wall_ms() >= due_ms, env.counts().jobs_delivered);
+            self.take_and_settle(session).await;
+            takes += usize::from(is_due && env.counts().jobs_delivered > delivered);
+            env.check(takes <= OVERDUE_TAKES_MAX, NAME, || {
+                format!("the job at {offset} is due, and waits behind newer ones")
+            });
+            env.check_progress(&mut since, || {
+                format!("the job at {offset} of {partition} is due, and does not come")
+            });
+            env.rest(50..100).await;
+        }
+        env.eventually(async || {
+            self.delete(partition, end().await).await;
+            self.is_paused.set(false);
+            env.rest(60..100).await;
+            self.audit(partition).await
+        })
+        .await;
     }
 
     async fn call(self: &Rc<Self>, session: Session, verb: Verb) -> Reply {
         let Session { worker, node, partition } = session;
-        let (own, asked) = (Rc::clone(self), (self.env.now(), self.tenure(node)));
+        let log_start = self.log_starts.borrow().get(&(node, partition)).copied().unwrap_or(0);
+        let (own, asked) = (Rc::clone(self), (self.env.now(), self.tenure(node), log_start));
         let op = Op::Call(Call::new(GROUP, worker, verb.clone()).encode());
         let witness = move |answer: &Answer| {
             let (reply, batches) = reply_of(answer);
@@ -246,7 +332,7 @@ impl QueueLoad {
     fn on_taken(
         &self,
         Session { worker, node, partition }: Session,
-        (asked, tenure): (Instant, Tenure),
+        (asked, tenure, log_start): (Instant, Tenure, u64),
         acquired: &[Acquired],
         batches: &[u8],
     ) {
@@ -263,7 +349,8 @@ impl QueueLoad {
             (Some(tenure).filter(|then| *then == self.tenure(node)), env.wall_ms() + env.skew_ms(node));
         for ((offset, count), (_, id)) in each(acquired).zip(found) {
             let job = &self.jobs.borrow()[id.expect("only jobs are delivered")];
-            let delivery = Delivery { offset, count, worker, asked, now: env.now(), wall_ms, tenure };
+            let delivery =
+                Delivery { offset, count, worker, asked, now: env.now(), wall_ms, tenure, log_start };
             env.judge(self.checker(partition).on_delivery(&settings, job, delivery));
             env.counts().jobs_delivered += 1;
         }
@@ -272,7 +359,7 @@ impl QueueLoad {
     /// Runs one worker after the other. Each stays with its node for as long as that serves it.
     async fn work(self: &Rc<Self>, lane: usize) {
         let env = &self.env;
-        if self.bytes_max < READ_COST_BYTES && env.has_faults.get() {
+        if self.bytes_max == TINY_BYTES && env.has_faults.get() {
             // Only a backlog puts the budget to the test.
             env.sleep(env.config.duration / 2).await;
         }
@@ -298,10 +385,12 @@ impl QueueLoad {
                 env.image().ledger_of(partition.topic).map(|ledger| ledger.partition_id(partition.index));
             let Some((old, ledger)) = env.leader(partition).zip(ledger) else { continue };
             let work_at = async |node: usize, time: Duration| {
-                let (session, until) =
+                let (mut session, until) =
                     (Session { worker: env.executor.number(), node, partition }, env.now() + time);
                 while env.now() < until {
-                    self.take_and_settle(session).await;
+                    if !self.take_and_settle(session).await {
+                        session.worker = env.executor.number();
+                    }
                     env.rest(5..15).await;
                 }
             };
@@ -383,10 +472,11 @@ impl QueueLoad {
         let env = &self.env;
         let end = env.high_watermark(partition).await?.0;
         // Any node passes this on to the leader.
-        match self.call(Session { worker: 0, node: env.any_node(), partition }, Verb::Describe).await {
-            Reply::Status(status) if status.start >= end => {}
-            other => return Err(format!("{partition} ends at {end}, and its queue says {other:?}")),
-        }
+        let expired =
+            match self.call(Session { worker: 0, node: env.any_node(), partition }, Verb::Describe).await {
+                Reply::Status(status) if status.start >= end => status.expired,
+                other => return Err(format!("{partition} ends at {end}, and its queue says {other:?}")),
+            };
         let mut letters = Vec::new();
         for letter in env.read_topic(LETTERS).await?.iter().flat_map(|batch| records(batch)) {
             let field = |name: &str| -> Option<u64> {
@@ -399,7 +489,7 @@ impl QueueLoad {
             );
         }
         env.counts().dead_letters += letters.len() as u64;
-        env.judge(self.checker(partition).audit(&self.settings(), end, &letters));
+        env.judge(self.checker(partition).audit(&self.settings(), end, &letters, expired));
         Ok(())
     }
 }

@@ -1,0 +1,281 @@
+//! Keeps the waiting records of a queue on disk, as a priority queue of sorted runs in the ledger.
+//!
+//! Records are *parked* in a new run when a portion of them waits in memory, and *recalled* shortly before their time,
+//! which takes one read of a page. A record has a slot or is in a run, and one write to the ledger stores both sides of
+//! each move. Pages mean nothing until a stored run names them.
+
+use std::collections::BTreeMap;
+
+use highwater_shards::mail::{Answer, Op, PartitionError, ReadError};
+use highwater_shards::time::Instant;
+
+use crate::budget::SLOTS_MIN;
+use crate::merge::{MergeStep, RunMerge};
+use crate::run::{LedgerPosition, PageLost, Parked, RunWriter, SortedRun};
+use crate::state::Slot;
+use crate::window::Window;
+use crate::wire::Expiry;
+use crate::{BACKOFF, Conditions, Limits, Task, Terms, journal, reader};
+
+/// Whose pages go with the write under way.
+#[derive(Clone, Copy, Debug)]
+enum PagesOf {
+    Parking,
+    Merge,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Schedule {
+    /// The run of the window's `parking` records.
+    parking: Option<RunWriter>,
+    /// A merge of small runs interrupts one of larger runs. The step belongs to the last one.
+    merges: Vec<RunMerge>,
+    step: Option<MergeStep>,
+    /// The next page of each of the step's sources.
+    pages: BTreeMap<u64, Vec<u8>>,
+    /// The run and the page of the reads under way.
+    recall_read: Option<(u64, u64)>,
+    merge_read: Option<(u64, u64)>,
+    writing: Option<PagesOf>,
+    /// Runs from before this many bytes of the ledger keep too much of it from being trimmed.
+    pub stale_bytes: u64,
+    /// The newest run, the log's start and `stale_bytes` when there was nothing to merge.
+    settled: Option<(u64, u64, u64)>,
+    /// The run whose page is lost.
+    pub lost: Option<u64>,
+    pub rests_until: Instant,
+    /// Whether it waits for other queues to write their pages.
+    pub lacks_memory: bool,
+    pub problem: Option<String>,
+}
+
+/// Returns how many records of a run may be recalled: those that are due, and those that are about to be.
+fn room(cx: Conditions, window: &Window, run: &SortedRun) -> (usize, usize) {
+    let portion = cx.grant.portion((run.bytes / run.count.max(1)).min(1 << 20) as usize);
+    if run.is_dying {
+        return (if window.dying.is_empty() { portion / 2 } else { 0 }, 0);
+    }
+    // New records never take the last slots, so they cannot keep a due one out.
+    let free = (cx.grant.slots + cx.grant.slots / 8).saturating_sub(window.state.slots().len());
+    let free = free.max((SLOTS_MIN / 4).saturating_sub(window.held() + window.recalled()));
+    let up_to = |count: usize| count.saturating_sub(window.recalled()).min(free);
+    (up_to(portion), up_to(portion / 2).min(free / 2))
+}
+
+impl Schedule {
+    pub fn page_bytes(&self, limits: &Limits) -> usize {
+        let of_step =
+            self.step.as_ref().map_or(0, |step| step.writer.bytes() + self.pages.len() * limits.page_bytes);
+        let reserved = self.step.as_ref().map_or(0, |_| limits.step_bytes);
+        of_step.max(reserved) + self.parking.as_ref().map_or(0, RunWriter::bytes)
+    }
+
+    pub fn read_bytes(&self, limits: &Limits) -> usize {
+        self.recall_read.map_or(0, |_| limits.page_bytes)
+    }
+
+    /// Gives up the answers to the reads under way.
+    pub fn forget(&mut self) {
+        (self.recall_read, self.merge_read) = (None, None);
+    }
+
+    /// Whether enough records wait in memory for a new run. `letters_wait` says that dead letters cannot be written.
+    pub fn wants_to_park(cx: Conditions, window: &Window, letters_wait: bool) -> bool {
+        let dying = if letters_wait { window.dying.len() } else { 0 };
+        let waiting = window.parkable().max(dying.saturating_sub(window.state.outbox.offsets.len()));
+        waiting > 0 && waiting >= window.portion(cx)
+    }
+
+    /// Begins a new run.
+    pub fn park(&mut self, cx: Conditions, window: &mut Window, terms: &Terms) {
+        let is_behind = window.state.runs().len() >= 8 * cx.limits.fan_in && !self.merges.is_empty();
+        self.lacks_memory |= !cx.grant.may_park;
+        if self.parking.is_some() || is_behind || !cx.grant.may_park {
+            return;
+        }
+        let (mut writer, mut copy, mut encoded) = (RunWriter::default(), Vec::new(), Vec::new());
+        for offset in window.parking_candidates(cx) {
+            if writer.bytes() >= cx.limits.step_bytes {
+                break;
+            }
+            let slot = window.begin_parking(offset);
+            let slot = Slot { due_ms: if slot.death.is_some() { 0 } else { slot.due_ms }, ..slot };
+            copy.clear();
+            encoded.clear();
+            if !terms.is_compacted {
+                window.shelf.put_copy(&mut copy, offset, cx.limits.copy_bytes());
+            }
+            let record = Parked { offset, slot, copy: &copy };
+            encoded = postcard::to_extend(&record, encoded).expect("a vector takes everything");
+            writer.push(cx.limits.page_bytes, record, &encoded);
+        }
+        self.parking = Some(writer).filter(|writer| writer.bytes() > 0);
+    }
+
+    /// Returns the run to read next, and from when on.
+    pub fn next_recall(&self, cx: Conditions, window: &Window, has_workers: bool) -> Option<(i64, u64)> {
+        if self.recall_read.is_some() || window.state.runs().is_empty() {
+            return None;
+        }
+        let is_free = |id: u64| !self.step.as_ref().is_some_and(|step| step.uses(id));
+        let is_wanted = |run: &SortedRun| if run.is_dying { window.dying.is_empty() } else { has_workers };
+        let runs = window.state.runs().iter().filter(|(id, run)| is_wanted(run) && is_free(**id));
+        let (id, run) = runs.min_by_key(|(_, run)| run.due_ms)?;
+        let (due, ahead) = room(cx, window, run);
+        // A read is worth it for a fair part of what is in memory.
+        let is_worth = |count: usize| count > 0 && (run.is_dying || count >= (window.recalled() / 4).min(64));
+        let lead_ms = if is_worth(ahead) { cx.limits.near_ms / 2 } else { 0 };
+        is_worth(due).then_some((run.due_ms.saturating_sub(lead_ms), *id))
+    }
+
+    pub fn begin_recall(&mut self, window: &Window, id: u64) -> Op {
+        let at = window.state.runs()[&id].next_page().expect("a run that is used up is removed");
+        self.recall_read = Some((id, at));
+        reader::read(at, 1, false)
+    }
+
+    fn recall(cx: Conditions, window: &mut Window, run: &mut SortedRun, page: &[u8]) -> Result<(), PageLost> {
+        let ((due, ahead), mut count) = (room(cx, window, run), 0);
+        while let Some((record, encoded)) = run.peek(page)? {
+            let wait_ms = record.slot.due_ms.saturating_sub(cx.wall_ms);
+            match record.offset {
+                offset if !run.offsets.contains(&offset) => {}
+                offset if offset < window.state.log_start && !run.is_dying => {
+                    window.count_expired(Expiry::of(offset))
+                }
+                _ if wait_ms > cx.limits.near_ms || count >= if wait_ms > 0 { ahead } else { due } => break,
+                _ => {
+                    window.recall(cx, record);
+                    count += 1;
+                }
+            }
+            if !run.pop(page, encoded) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Goes on merging, and returns the read that this needs.
+    pub fn poll_merge(&mut self, cx: Conditions, window: &mut Window) -> Option<Op> {
+        while self.merge_read.is_none() && cx.now >= self.rests_until {
+            if self.step.is_none() {
+                self.step = self.next_step(cx, window);
+            }
+            let (step, merge) = self.step.as_mut().filter(|step| !step.is_full).zip(self.merges.last())?;
+            let filled = step.fill(cx.limits, (merge, &window.state), &self.pages);
+            self.pages.retain(|at, _| step.needs(*at));
+            match filled {
+                Ok(Some((id, at))) => {
+                    self.merge_read = Some((id, at));
+                    return Some(reader::read(at, 1, false));
+                }
+                Ok(None) if step.writer.pages.is_empty() => {
+                    self.commit_step(window, LedgerPosition::default())
+                }
+                Ok(None) => {}
+                Err(id) => self.on_lost(cx, Task::Merge, id),
+            }
+        }
+        None
+    }
+
+    fn next_step(&mut self, cx: Conditions, window: &mut Window) -> Option<MergeStep> {
+        let (state, pages, before) = (&window.state, std::mem::take(&mut self.pages), self.merges.len());
+        self.merges.retain_mut(|merge| {
+            merge.sources.retain(|id| state.runs().contains_key(id));
+            !merge.sources.is_empty()
+        });
+        if self.merges.len() < before {
+            (self.settled, window.wants_write) = (None, true);
+        }
+        let basis = (*state.runs().last_key_value()?.0, state.log_start, self.stale_bytes);
+        if self.settled.replace(basis) != Some(basis) {
+            self.merges.extend(RunMerge::choose(cx.limits, state, &self.merges, self.stale_bytes));
+        }
+        let merge = self.merges.last()?;
+        self.lacks_memory |= !cx.grant.may_merge;
+        if !cx.grant.may_merge {
+            return None;
+        }
+        self.pages = pages;
+        Some(MergeStep::new(merge, state))
+    }
+
+    fn commit_step(&mut self, window: &mut Window, first: LedgerPosition) {
+        let (step, merge) = self.step.take().zip(self.merges.last_mut()).expect("a step is under way");
+        step.commit(merge, window, first);
+    }
+
+    pub fn has_pages(&self) -> bool {
+        self.writing.is_none()
+            && (self.parking.is_some() || self.step.as_ref().is_some_and(|step| step.is_full))
+    }
+
+    /// Returns the pages that go with the next write. A merge comes first, since due records may wait for its step.
+    pub fn take_pages(&mut self) -> Vec<Vec<u8>> {
+        let (of, writer) = match (&mut self.step, &mut self.parking) {
+            (Some(step), _) if step.is_full => (PagesOf::Merge, &mut step.writer),
+            (_, Some(writer)) => (PagesOf::Parking, writer),
+            _ => return Vec::new(),
+        };
+        self.writing = Some(of);
+        std::mem::take(&mut writer.pages)
+    }
+
+    /// Handles a stored write, which begins at `first`.
+    pub fn on_stored(&mut self, cx: Conditions, window: &mut Window, first: LedgerPosition) {
+        match self.writing.take() {
+            Some(PagesOf::Merge) => self.commit_step(window, first),
+            Some(PagesOf::Parking) => {
+                window.end_parking(cx, self.parking.take().expect("it was written").finish(first))
+            }
+            None => {}
+        }
+    }
+
+    pub fn on_read(&mut self, cx: Conditions, window: &mut Window, task: Task, answer: Answer) {
+        // Another node follows an empty read with `Readable`.
+        let Answer::Read(read) = answer else { return };
+        let under_way = if task == Task::Merge { &mut self.merge_read } else { &mut self.recall_read };
+        let Some((id, at)) = under_way.take() else { return };
+        // A step that has begun meanwhile moves these records to its target, from which they are recalled.
+        let is_free = !self.step.as_ref().is_some_and(|step| step.uses(id));
+        let run = window.state.runs().get(&id).filter(|run| is_free && run.next_page() == Some(at)).cloned();
+        if task == Task::Recall && run.is_none() {
+            return;
+        }
+        let page = match &read {
+            Ok(read) if read.records.is_empty() => return self.fail(cx, "it has no records to read yet"),
+            Ok(read) => journal::page_in(&read.records[0], at),
+            Err(ReadError { error: PartitionError::OffsetOutOfRange, ends }) => {
+                // The next write shows whether the ledger has lost its end, or has another writer.
+                window.wants_write = true;
+                if ends.is_some_and(|ends| ends.log_start.0 <= at) {
+                    return self.fail(cx, "it has lost its end");
+                }
+                None
+            }
+            Err(read) => return self.fail(cx, &read.error.to_string()),
+        };
+        self.problem = None;
+        let Some(page) = page else { return self.on_lost(cx, task, id) };
+        let Some(mut run) = run else {
+            self.pages.insert(at, page.to_vec());
+            return;
+        };
+        match Self::recall(cx, window, &mut run, page) {
+            Ok(()) => window.state.put_run(id, Some(run)),
+            Err(PageLost) => self.on_lost(cx, task, id),
+        }
+    }
+
+    fn on_lost(&mut self, cx: Conditions, task: Task, run: u64) {
+        self.step.take_if(|_| task == Task::Merge);
+        (self.lost, self.rests_until) = (Some(run), cx.now + BACKOFF);
+    }
+
+    fn fail(&mut self, cx: Conditions, why: &str) {
+        (self.rests_until, self.problem) = (cx.now + BACKOFF, Some(format!("its ledger fails: {why}")));
+    }
+}

@@ -1,0 +1,164 @@
+//! Records that wait in the ledger's pages.
+
+use super::*;
+use crate::Paging;
+
+const DAY_MS: i64 = 86_400_000;
+
+/// Accepts so many records, and returns each offset with the time of its delivery.
+fn accept(rig: &mut Rig, count: usize) -> Vec<(u64, i64)> {
+    let mut all = Vec::new();
+    while all.len() < count {
+        let acquired = rig.take(1, 10.min(count - all.len()) as u32);
+        all.extend(
+            acquired.iter().flat_map(|run| run.first..=run.last).map(|offset| (offset, rig.wall_ms())),
+        );
+        let verdicts =
+            acquired.iter().map(|&Acquired { first, last, .. }| Verdict { first, last, kind: Kind::Accept });
+        assert_eq!(rig.ask(1, Verb::Settle(verdicts.collect())), Reply::Done);
+    }
+    all
+}
+
+/// Produces records with scattered times within `span_ms`, waits until all are read, and returns their times.
+fn delay(rig: &mut Rig, count: i64, after_ms: i64, span_ms: i64) -> Vec<i64> {
+    let times = Vec::from_iter((0..count).map(|at| rig.wall_ms() + after_ms + at * at * 7919 % span_ms));
+    times.chunks(20).for_each(|some| rig.produce(some.iter().map(|ms| (None, Some(*ms)))));
+    rig.produce([(None, None)]);
+    assert_eq!(accept(rig, 1)[0].0, rig.records.end() - 1);
+    times
+}
+
+fn are_each_once(delivered: &[(u64, i64)], count: u64) -> bool {
+    std::collections::BTreeSet::from_iter(delivered.iter().map(|(offset, _)| *offset))
+        .into_iter()
+        .eq(0..count)
+}
+
+#[test]
+fn delayed_records_take_little_memory_and_come_on_time_after_an_election_that_reads_little() {
+    let mut rig = rig(&[TIMED], 0);
+    let times = delay(&mut rig, 6000, 200_000, 199_999);
+    assert!(rig.desk.usage().bytes() < 24 << 10, "{:?}", rig.desk.usage());
+    rig.run(100 * SECOND);
+    let reads = rig.ledger.2 + rig.records.2;
+    rig.elect(2);
+    assert_eq!(rig.status().delayed, 6000);
+    assert!(rig.ledger.2 + rig.records.2 - reads < 200);
+    let delivered = accept(&mut rig, 6000);
+    assert!(are_each_once(&delivered, 6000));
+    for (offset, ms) in delivered {
+        assert!(
+            (0..100).contains(&(ms - times[offset as usize])),
+            "{offset}: {} ms late",
+            ms - times[offset as usize]
+        );
+    }
+    assert!(rig.ledger.bytes() < 16 << 10);
+}
+
+#[test]
+fn records_for_tomorrow_do_not_keep_the_ledger_from_being_trimmed() {
+    let mut rig = rig(&[TIMED], 0);
+    delay(&mut rig, 40, DAY_MS, 1000);
+    for _ in 0..3000 {
+        rig.produce([(None, None)]);
+        accept(&mut rig, 1);
+    }
+    assert!(rig.ledger.bytes() < 80 << 10, "{}", rig.ledger.bytes());
+    assert_eq!(rig.status().delayed, 40);
+}
+
+#[test]
+fn any_number_of_records_can_back_off_or_wait_for_their_letters() {
+    for kind in [Kind::Release, Kind::Reject] {
+        let (mut rig, count) =
+            (rig(&[("highwater.share.retry.backoff.ms", "60000"), LETTERS], 0), 10 * SLOTS_MAX as u64);
+        let letters_to = rig.terms.letters_to.replace(Err("there is no topic".into()));
+        rig.elect(2);
+        (0..count / 8).for_each(|_| rig.produce([(None, None); 8]));
+        for offset in 0..count {
+            assert_eq!(rig.take(1, 1), [run(offset, offset, 1)]);
+            settle(&mut rig, 1, offset, offset, kind);
+        }
+        rig.terms.letters_to = letters_to;
+        rig.elect(3);
+        rig.run(20 * SECOND);
+        if kind == Kind::Release {
+            assert_eq!(rig.take(1, 1), [run(0, 0, 2)]);
+            assert!(are_each_once(&accept(&mut rig, count as usize), count));
+        }
+        assert_eq!((rig.status().lag, rig.letters.end()), (0, if kind == Kind::Reject { count } else { 0 }));
+    }
+}
+
+#[test]
+fn deferred_ranges_become_runs_once_all_nodes_can_read_those() {
+    let mut rig = rig(&[TIMED], 0);
+    rig.terms.paging = Paging::Unsupported;
+    rig.elect(2);
+    let has_pages =
+        |rig: &Rig| rig.ledger.0.iter().any(|(end, batch)| crate::journal::page_in(batch, end - 1).is_some());
+    let times = delay(&mut rig, 600, 60_000, 9973);
+    assert!(!has_pages(&rig));
+    rig.terms.paging = Paging::Enabled;
+    rig.elect(3);
+    let delivered = accept(&mut rig, 600);
+    assert!(has_pages(&rig) && are_each_once(&delivered, 600));
+    assert!(delivered.iter().all(|(offset, ms)| *ms >= times[*offset as usize]));
+}
+
+#[test]
+fn records_that_the_log_loses_while_they_wait_are_counted_and_named() {
+    let mut rig = rig(&[TIMED], 0);
+    delay(&mut rig, 600, 60_000, 9973);
+    rig.records.1 = 250;
+    assert!(accept(&mut rig, 350).iter().all(|(offset, _)| *offset >= 250));
+    rig.ask(1, Verb::Watch(10_000));
+    assert!(rig.status().problem.unwrap().starts_with("250 of the records at offsets 0 to 249 expired"));
+    assert!(rig.warnings[0].contains("expired"));
+    rig.elect(2);
+    assert_eq!((rig.status().expired.count, rig.status().lag), (250, 0));
+}
+
+#[test]
+fn the_records_of_a_lost_page_are_found_again_in_the_topic() {
+    let mut rig = rig(&[TIMED], 0);
+    delay(&mut rig, 100, 60_000, 9973);
+    rig.run(10 * SECOND);
+    rig.ledger.1 = rig.ledger.end();
+    let mut delivered = Vec::new();
+    while rig.status().lag > 0 {
+        delivered.extend(accept(&mut rig, 1));
+    }
+    assert!(are_each_once(&delivered, 101) && rig.warnings[0].contains("delivered again"));
+}
+
+#[test]
+fn a_run_forgets_the_records_that_the_log_has_lost_at_its_end() {
+    let mut rig = rig(&[TIMED], 0);
+    delay(&mut rig, 200, 60_000, 9973);
+    rig.records.0.retain(|end, _| *end <= 100);
+    rig.elect(2);
+    rig.ask(1, Verb::Watch(1000));
+    rig.produce([(None, None); 100]);
+    assert!(are_each_once(&accept(&mut rig, 200), 200));
+    rig.ask(1, Verb::Watch(20_000));
+    assert_eq!(rig.status().lag, 0);
+}
+
+#[test]
+fn a_ledger_of_format_2_is_read() {
+    let mut rig = Rig::new(&[]);
+    rig.produce([(None, None); 4]);
+    // A claim, a page with a copy of offset 2 after two deliveries, and a snapshot with its run and one expired record.
+    let page = [2, 18, 0, 2, 2, 0, 0, 0, 11, 2, 0, 0, 0, 12, 0, 0, 4, 1, 1, 0];
+    let write = [1, 1, 1, b'g', 1, 1, 1, 4, 0, 0, 0, 0, 0, 0];
+    let extension = [1, 1, 0, 0, 1, 1, 1, 1, 1, 0, 0, 0, 1, 17, 2, 3, 1, 0, 0];
+    rig.ledger.append_value(&[0]);
+    rig.ledger.append_value(&page);
+    rig.ledger.append_value(&[&[1, 0, 1, 7, 1, 1, 33], &write[..], &extension, &[0, 99]].concat());
+    rig.records.0.values_mut().for_each(|batch| batch.clear());
+    assert_eq!(rig.take(1, 9), [run(2, 2, 3)]);
+    assert_eq!(rig.status().expired.count, 1);
+}
