@@ -21,6 +21,7 @@
 //! | directory of an application's own Raft state machine (`raft::Store`) | 1 | 17d335f |
 //! | entries and snapshots of services, as records of their topics | 1 | 6df5d52 |
 //! | ledgers of queues, as records of their topics | 1 | ace6202 |
+//! | ledgers with trailers, which format 1 ignores, and from feature level 12 on with pages | 2 | 2f12eef |
 //! | objects in the bucket (`src/tier/format.rs`) | 1 | 08dcbed |
 //! | labels in these objects, patches, heartbeats, and generations of manifests and offsets | 1 | bc547d3 |
 //! | metadata log entries | 2 | 4281d30 |

@@ -18,7 +18,7 @@ LOGS = TOOLS / "logs"
 # The suites choose their tests by the version of the broker.
 KAFKA_VERSION = "4.4.0"
 # This limit only ends a process that hangs.
-PROCESS_SECONDS_MAX = 900
+PROCESS_SECONDS_MAX = 1500
 
 stopping = threading.Event()
 

@@ -21,7 +21,7 @@ SPLIT = ("0011", "0019", "0081", "0103", "0113", "0135", "0142")
 ALONE = re.compile(
     r"0001|0038|0041|0055|0127|0081.*(Acls|Configs|DescribeTopics|DescribeCluster|authorized_ops|ListConsumerGroups)"
 )
-WITH_THREE_NODES = re.compile(r"0098|010[17]|0103(?!.*fenced)|0111|0142")
+WITH_THREE_NODES = re.compile(r"0098|010[17]|0103(?!.*fenced)|0111|0135.*share|0142|017[29]")
 WITH_SASL = re.compile(r"0081.*authorized_ops|0135|0142")
 WITH_JAVA = re.compile(r"0045.*noautocreate|0052|0077|0098|0109|0115|0119")
 
