@@ -75,6 +75,8 @@ pub(crate) struct Reader {
     ahead_bytes: usize,
     /// Whether the last read did not fit. The next one then waits until all that was kept is delivered.
     has_overflowed: bool,
+    /// The memory of a record in the last batches, on average.
+    record_bytes: usize,
     lookup: Option<Lookup>,
     /// The records with dead letters that the log no longer has.
     pub gone: std::collections::BTreeSet<u64>,
@@ -152,8 +154,10 @@ impl Reader {
     }
 
     fn wants_more(&self, cx: Conditions, window: &Window, terms: &Terms) -> bool {
-        let is_full = self.has_overflowed || window.shelf.bytes() >= cx.grant.record_bytes / 2;
-        let is_stocked = is_full && self.current.is_none() && window.ready.len() > window.recalled();
+        // The size of the shelf would not do: it also has the batches of records that wait, until those are in the way.
+        let stock = window.ready.len().saturating_sub(window.recalled());
+        let is_full = self.has_overflowed || stock * self.record_bytes >= cx.grant.record_bytes / 3;
+        let is_stocked = is_full && self.current.is_none() && stock > 0;
         let may_defer = terms.paging != Paging::Unsupported || window.state.deferred().len() < cx.grant.slots;
         !is_stocked && may_defer && AdmissionLimits::of_tail(cx, window, terms).has_room(window)
     }
@@ -184,6 +188,7 @@ impl Reader {
     /// Gives slots to records that were read. Returns how many bytes it has unpacked.
     pub fn admit(&mut self, cx: Conditions, window: &mut Window, terms: &Terms) -> usize {
         let mut unpacked = 0;
+        self.has_overflowed &= window.ready.len() > window.recalled();
         while cx.now >= self.rests_until
             && self.wants_more(cx, window, terms)
             && unpacked < cx.limits.turn_bytes()
@@ -196,6 +201,8 @@ impl Reader {
                 match Batch::unpack(header, &bytes).map(Arc::new) {
                     Ok(batch) => {
                         unpacked += batch.bytes();
+                        self.record_bytes =
+                            self.record_bytes.midpoint(batch.bytes() / header.records as usize);
                         window.shelf.insert(self.current.insert(batch));
                     }
                     Err(why) => self.fail(cx, why),
@@ -227,7 +234,7 @@ impl Reader {
 
     pub fn begin_tail(&mut self, cx: Conditions, window: &Window, settings: &ShareSettings) -> Op {
         let from = window.state.next.max(self.read_end);
-        (self.tail, self.has_overflowed) = (Tail::Reading(from), false);
+        self.tail = Tail::Reading(from);
         isolated(read(from, cx.limits.read_bytes.min(cx.grant.record_bytes / 4 + 1), true), settings)
     }
 

@@ -25,6 +25,7 @@ DIFFERENCES = [
      "Epochs of groups count differently: Kafka's begin at 2. Clients only send them back."),
     (r"ShareFetch\..*\.Records\[\d+\]\.Body", lambda d: d.ours and d.ours in d.kafka, "Batches are cut to the acquired records."),
     (r"ShareFetch\..*\.Records\[\d+\]\.Count", lambda d: 0 < d.ours < d.kafka, "A batch that is cut counts fewer records."),
+    (r"ShareFetch\..*\.Records\[\d+\]\.Last", lambda d: 0 <= d.ours < d.kafka, "A batch that is cut ends with its last record."),
     (r"(beyond the end|a bad acknowledgement in a fetch)/Share.*ErrorCode", codes([42], [121]),
      "A record that nobody has acquired yet is in a wrong state, like any other that the worker does not hold."),
     (r"DeadLetter\.Headers\[h\]", lambda d: d.kafka is None and d.beside["Value"], "The copy of a record keeps its headers."),

@@ -14,6 +14,9 @@ use highwater_shards::time::Instant;
 use crate::wire::{Acquired, Call, Reply, Status, Verb, Want};
 use crate::{Context, Desk, Limits, Output, Paging, Place, QueueBudget, Terms};
 
+/// That of a node with 256 MiB.
+pub const BUDGET_BYTES: usize = 5 << 20;
+
 /// Batches by the offset behind each, the start of the log, and how many reads it has had.
 #[derive(Default)]
 pub struct Log(pub BTreeMap<u64, Bytes>, pub u64, pub usize);
@@ -57,9 +60,17 @@ impl Log {
                     ends: Some(ReadEnds { high_watermark, log_start }),
                 }))
             }
-            Op::Read { offset, .. } => {
+            Op::Read { offset, bytes_max, .. } => {
                 self.2 += 1;
-                let records = self.0.range(offset.0 + 1..).take(1).map(|(_, batch)| batch.clone()).collect();
+                // A read has one batch, unless it asks for as much as a node does.
+                let mut left = if bytes_max > 4096 { bytes_max as usize } else { 1 };
+                let fits = |batch: &Bytes| {
+                    let had_room = left > 0;
+                    left = left.saturating_sub(batch.len());
+                    had_room
+                };
+                let records =
+                    self.0.range(offset.0 + 1..).map(|(_, batch)| batch.clone()).take_while(fits).collect();
                 Answer::Read(Ok(ReadOut { records, high_watermark, log_start, ..ReadOut::default() }))
             }
             Op::Locate { .. } => Answer::Located(Ok(Some(Located {
@@ -69,6 +80,7 @@ impl Log {
             }))),
             Op::DeleteRecords { before, .. } => {
                 self.1 = before.unwrap().0;
+                self.0 = self.0.split_off(&self.1);
                 Answer::Deleted(Ok(Offset(self.1)))
             }
             op => Answer::refusal(&op, PartitionError::TimedOut),
@@ -83,6 +95,7 @@ pub struct Rig {
     pub letters: Log,
     /// For the next election.
     pub terms: Terms,
+    pub limits: &'static Limits,
     pub warnings: Vec<String>,
     pub desk: Desk<()>,
     reply: Option<Reply>,
@@ -111,6 +124,7 @@ impl Rig {
             letters,
             terms,
             desk: Desk::new(NodeId(0), "t".into(), PartitionId::default()),
+            limits: &Limits::SMALL,
             warnings: Vec::new(),
             reply: None,
         };
@@ -121,7 +135,7 @@ impl Rig {
     /// Replaces the desk with that of another node, which leads in this epoch.
     pub fn elect(&mut self, leader_epoch: u32) {
         self.desk =
-            Desk::new(NodeId(leader_epoch), "t".into(), PartitionId::default()).with_limits(&Limits::SMALL);
+            Desk::new(NodeId(leader_epoch), "t".into(), PartitionId::default()).with_limits(self.limits);
         let groups = [("g".to_owned(), Terms { leader_epoch, ..self.terms.clone() })];
         self.desk.set_groups(self.context(), Revision(1), groups.into());
     }
@@ -135,7 +149,7 @@ impl Rig {
             now: self.now,
             wall_ms: self.wall_ms(),
             may_lead: true,
-            budget: QueueBudget::alone(1 << 20),
+            budget: QueueBudget::alone(BUDGET_BYTES),
         }
     }
 
@@ -156,7 +170,7 @@ impl Rig {
 
     fn step(&mut self) {
         self.now = self.now + Duration::from_millis(1);
-        assert!(self.now.since(Instant::ZERO).as_secs() < 600, "the queue makes no progress");
+        assert!(self.now.since(Instant::ZERO).as_secs() < 6000, "the queue makes no progress");
         let cx = self.context();
         self.desk.drive(cx);
         while let Some(output) = self.desk.poll_output() {

@@ -162,3 +162,74 @@ fn a_ledger_of_format_2_is_read() {
     assert_eq!(rig.take(1, 9), [run(2, 2, 3)]);
     assert_eq!(rig.status().expired.count, 1);
 }
+
+#[test]
+fn the_batches_of_delayed_records_do_not_keep_others_from_being_read_ahead() {
+    let mut rig = rig(&[TIMED], 0);
+    (0..400).for_each(|at| rig.produce([(None, Some(at % 2 * (1_800_000_000_000 + DAY_MS)))]));
+    let mut count = 0;
+    for _ in 0..30 {
+        rig.run(SECOND / 20);
+        for Acquired { first, last, .. } in rig.take(1, 10) {
+            settle(&mut rig, 1, first, last, Kind::Accept);
+            count += 1;
+        }
+    }
+    assert!(count >= 90, "{count} records in 30 deliveries");
+}
+
+/// `QUEUE_JOBS=10000000` makes the delays last up to an hour. Each operation on a log takes 1 ms.
+#[test]
+fn ordinary_and_delayed_jobs_are_on_time_within_the_budget_of_a_small_node() {
+    let jobs: i64 = std::env::var("QUEUE_JOBS").map_or(60_000, |count| count.parse().unwrap());
+    let mut rig = rig(&[TIMED], 0);
+    rig.limits = &Limits::USUAL;
+    rig.elect(2);
+    rig.status();
+    // By offset: the time of each job that has not come yet, and whether it is delayed.
+    let (mut times, mut lateness) = (Vec::new(), [Vec::new(), Vec::new()]);
+    let (mut sent, mut next_ms, mut elections, mut calm_ms, mut bytes_max) = (0, rig.wall_ms(), 0, 0, 0);
+    while sent < jobs || lateness[0].len() + lateness[1].len() < times.len() {
+        if sent < jobs && rig.wall_ms() >= next_ms {
+            let now_ms = rig.wall_ms();
+            let due = |job: i64| now_ms + (crate::hash(&job.to_le_bytes()) % (jobs as u64 * 36 / 100)) as i64;
+            let batch = Vec::from_iter((sent..sent + 200).map(|job| Some(due(job))).chain([None]));
+            times.extend(batch.iter().map(|due_ms| Some((due_ms.unwrap_or(now_ms), due_ms.is_some()))));
+            rig.produce(batch.into_iter().map(|due_ms| (None, due_ms)));
+            (sent, next_ms) = (sent + 200, now_ms + 20);
+        }
+        if sent >= jobs / 2 * (elections + 1) {
+            let (began, reads) = (rig.now, rig.ledger.2);
+            elections += 1;
+            rig.elect(2 + elections as u32);
+            let (waiting, took) = (rig.status().delayed, rig.now.since(began));
+            println!(
+                "{waiting} wait in {} MB; a new leader takes {} reads and {took:?}",
+                rig.ledger.bytes() / 1_000_000,
+                rig.ledger.2 - reads
+            );
+            calm_ms = rig.wall_ms() + 2000;
+        }
+        let want = crate::wire::Want { records: 500, bytes: u32::MAX, has_company: false };
+        let Reply::Taken { acquired, .. } = rig.ask(1, Verb::Take(want)) else { panic!("no jobs") };
+        for offset in acquired.iter().flat_map(|run| run.first..=run.last) {
+            let (due_ms, is_delayed) = times[offset as usize].take().expect("a job comes once");
+            assert!(due_ms <= rig.wall_ms(), "the job at {offset} is early");
+            lateness[usize::from(is_delayed)]
+                .push((due_ms >= calm_ms).then(|| (rig.wall_ms() - due_ms) as u32));
+        }
+        let verdicts =
+            acquired.iter().map(|&Acquired { first, last, .. }| Verdict { first, last, kind: Kind::Accept });
+        rig.ask(1, Verb::Settle(verdicts.collect()));
+        bytes_max = bytes_max.max(rig.desk.usage().bytes());
+    }
+    println!("at most {} KiB", bytes_max >> 10);
+    assert!(bytes_max <= rig::BUDGET_BYTES);
+    for (kind, all) in ["ordinary", "delayed"].into_iter().zip(lateness) {
+        let mut all = Vec::from_iter(all.into_iter().flatten());
+        all.sort_unstable();
+        let [p50, p99, max] = [50, 99, 100].map(|percent| all[(all.len() - 1) * percent / 100]);
+        println!("{kind}: p50 {p50} ms, p99 {p99} ms, max {max} ms");
+        assert!(p99 < 100);
+    }
+}

@@ -25,7 +25,7 @@ use super::operator::{depose_one, elect_other_than};
 use super::topics::{Writer, delete_before};
 use crate::checkers::batches::{number, offsets, records, split};
 use crate::checkers::queues::{Delivery, Job, NAME, QueueChecker, Tenure};
-use crate::cluster::controls::set;
+use crate::cluster::controls::{prefer_another, set};
 use crate::net::node_id;
 use crate::world::{Fault, Intervention};
 
@@ -41,6 +41,8 @@ const QUEUE_BYTES: usize = 4 << 10;
 const DAY_MS: i64 = 86_400_000;
 /// A job that is due comes within so many deliveries to a worker that takes one every 50 ms at most.
 const OVERDUE_TAKES_MAX: usize = 40;
+/// A node's lease must outlast two changes of a ledger's writer.
+const OUTRUN_LEASE_MIN: Duration = Duration::from_secs(1);
 
 pub struct QueueLoad {
     env: Rc<Env>,
@@ -166,7 +168,7 @@ impl QueueLoad {
         let (env, Op::Append { records: batch, .. }, true) = (&self.env, op, is_ledger(topic)) else {
             return;
         };
-        if records(batch).any(|record| record.value == Some(&[0])) {
+        if split(batch).flat_map(records).any(|record| record.value == Some(&[0])) {
             self.claims.borrow_mut()[node] += 1;
         } else if env.config.apps.deposals && self.settings().is_ordered && env.strikes(25) {
             // This write is lost, and the leader serves its workers for a while yet.
@@ -395,31 +397,88 @@ impl QueueLoad {
                 }
             };
             self.is_paused.set(true);
-            // Only by quorum can the successor commit jobs that the deposed leader lacks, while that one's lease holds.
-            let outruns = env.chance(500);
-            if outruns {
-                let changes = vec![set("highwater.commit", "quorum")];
-                env.commit(vec![Command::SetTopicConfig(vec![SetTopicConfig {
-                    topic: partition.topic,
-                    changes,
-                }])])
-                .await;
+            if env.config.session >= OUTRUN_LEASE_MIN && env.chance(700) {
+                env.within(2 * env.config.session, self.outrun(&mut writer, partition, ledger)).await;
+                self.is_paused.set(false);
+                continue;
             }
             // A deposed leader can write to a ledger that another node leads.
             elect_other_than(env, ledger, old).await;
             env.rest(300..600).await;
             work_at(old, MS).await;
             depose_one(env, partition, old).await;
-            let more_jobs = async {
-                if outruns {
-                    env.rest(30..100).await;
-                    env.within(300 * MS, self.produce_batch(&mut writer, partition)).await;
-                }
-            };
-            let time = MS * if outruns { 400 } else { env.pick(&[80_u32, 450]) };
-            join(work_at(env.leader(partition).unwrap_or(old), time), more_jobs).await;
+            work_at(env.leader(partition).unwrap_or(old), MS * env.pick(&[80_u32, 450])).await;
             work_at(old, 500 * MS).await;
             self.is_paused.set(false);
+        }
+    }
+
+    /// Lets a successor finish jobs that the deposed leader's log lacks, and then makes that one take the ledger back.
+    async fn outrun(
+        self: &Rc<Self>,
+        writer: &mut Writer,
+        partition: PartitionId,
+        ledger: PartitionId,
+    ) -> Option<()> {
+        let env = &self.env;
+        let (controller, image) = (env.net.borrow().controller(), env.image());
+        let replicas = image.partition(partition)?.replicas.iter().copied().map(crate::net::index_of);
+        let [old, new, ..] = Vec::from_iter(replicas.filter(|node| *node != controller))[..] else {
+            return None;
+        };
+        let elect = |id: PartitionId, node: usize| {
+            let state = env.image().partition(id).filter(|state| !state.is_reassigned())?.clone();
+            Some(prefer_another(
+                id,
+                &state.replicas,
+                state.replicas.iter().position(|of| *of == node_id(node))?,
+            ))
+        };
+        let [at_old, at_new] =
+            [old, new].map(|node| Session { worker: env.executor.number(), node, partition });
+        let write = async |session| {
+            while self.call(session, Verb::Settle(Vec::new())).await != Reply::Done {
+                env.rest(5..15).await;
+            }
+        };
+        // By ISR, the successor would commit nothing until the deposed leader's lease is over.
+        let by_quorum =
+            SetTopicConfig { topic: partition.topic, changes: vec![set("highwater.commit", "quorum")] };
+        env.commit(
+            [vec![Command::SetTopicConfig(vec![by_quorum])], elect(partition, old)?, elect(ledger, new)?]
+                .concat(),
+        )
+        .await;
+        env.rest(30..60).await;
+        write(at_old).await;
+        env.intervene(Intervention::Fault(Fault::Cut(controller, old), env.config.session));
+        env.commit(elect(partition, new)?).await;
+        env.rest(50..100).await;
+        join(self.produce_batch(writer, partition), write(at_new)).await;
+        env.within(150 * MS, self.accept_all(at_new)).await;
+        write(at_old).await;
+        self.call(at_old, Verb::Describe).await;
+        write(at_old).await;
+        Some(())
+    }
+
+    /// Accepts jobs as fast as they come, until it is dropped.
+    async fn accept_all(self: &Rc<Self>, session: Session) {
+        let (want, mut settling) = (Want { records: 100, bytes: 1 << 20, has_company: false }, Vec::new());
+        loop {
+            self.env.rest(1..3).await;
+            let Reply::Taken { acquired, .. } = self.call(session, Verb::Take(want)).await else { continue };
+            for (offset, _) in each(&acquired) {
+                self.checker(session.partition).on_verdict(session.worker, offset, Kind::Accept);
+                Verdict { first: offset, last: offset, kind: Kind::Accept }.push(&mut settling);
+            }
+            if !settling.is_empty()
+                && self.call(session, Verb::Settle(std::mem::take(&mut settling))).await == Reply::Done
+            {
+                for (offset, count) in each(&acquired) {
+                    self.checker(session.partition).on_confirmed(self.env.now(), offset, count, Kind::Accept);
+                }
+            }
         }
     }
 
