@@ -202,6 +202,9 @@ impl<C> Queue<C> {
             let Some((found, at)) = known.or(other.as_ref().map(|(batch, at)| (batch, *at))) else {
                 // An unreadable copy must not keep the record from being read again.
                 window.shelf.remove_copy(offset);
+                if window.pass_unread() {
+                    continue;
+                }
                 break;
             };
             let count = window.state.slots()[&offset].attempts + 1;
@@ -556,8 +559,8 @@ impl<C> Queue<C> {
         (missing, is_wanted): (Option<u64>, bool),
         out: &mut Outputs<C>,
     ) {
-        let unshelved =
-            self.window.ready.first().copied().filter(|offset| is_wanted && !self.window.shelf.has(*offset));
+        while is_wanted && self.window.pass_unread() {}
+        let unshelved = is_wanted.then(|| self.window.next_unread(cx.grant.record_bytes / 8)).flatten();
         let lookup =
             self.reader.next_lookup(cx, &self.window, &self.terms, (missing.or(unshelved), is_wanted));
         if let Some(lookup) = lookup.filter(|_| self.may_read(cx)) {

@@ -332,6 +332,7 @@ impl Reader {
         };
         batches.iter().for_each(|batch| window.shelf.insert(batch));
         window.drop_gone(from..end, |shelf, offset| !shelf.has(offset));
+        window.on_read_again(from..end);
         self.gone.extend(window.dying.range(from..end).filter(|offset| !window.shelf.has(**offset)));
         if let Some(old) = range {
             let (mut new, mut end, mut seen) = (fresh(cx, window, terms), end.min(old.end), 0);

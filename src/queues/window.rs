@@ -47,6 +47,8 @@ pub(crate) struct Window {
     parkable_bytes: usize,
     /// The slots whose run is being written.
     parking: BTreeSet<u64>,
+    /// Records whose time has come, and which must be read again one by one. The ready ones do not wait for that.
+    unread: BTreeSet<u64>,
     /// The resting and ready records that have come from runs.
     recalled: BTreeSet<u64>,
     /// `(key, offset)` of all ordered records. Those that are not the first of their key are blocked.
@@ -243,6 +245,33 @@ impl Window {
         [&mut self.resting, &mut self.parkable].into_iter().filter_map(wake).min()
     }
 
+    /// Sets the first ready record aside if it has waited for a time, and is not on the shelf. Returns whether it has.
+    pub fn pass_unread(&mut self) -> bool {
+        let first = self.ready.first().copied().filter(|first| !self.shelf.has(*first));
+        let Some(first) = first.filter(|first| self.state.slots()[first].due_ms > 0) else { return false };
+        self.ready.pop_first();
+        self.unread.insert(first);
+        true
+    }
+
+    /// Returns the record to read again, unless workers have more than `bytes_max` to take before it.
+    pub fn next_unread(&self, bytes_max: usize) -> Option<u64> {
+        let unshelved = self.ready.first().filter(|first| !self.shelf.has(**first));
+        let first = *unshelved.into_iter().chain(self.unread.first()).min()?;
+        let mut sizes = self
+            .ready
+            .range(..first)
+            .map(|offset| self.shelf.size(*offset).unwrap_or(0).max(bytes_max / 64 + 1));
+        sizes.try_fold(bytes_max, usize::checked_sub).map(|_| first)
+    }
+
+    pub fn on_read_again(&mut self, offsets: Range<u64>) {
+        for offset in Vec::from_iter(self.unread.range(offsets).copied()) {
+            self.unread.remove(&offset);
+            self.ready.insert(offset);
+        }
+    }
+
     /// Returns the time and the first offset of the deferred range that is due first.
     pub fn next_deferred(&self) -> Option<(i64, u64)> {
         self.deferred.first().copied()
@@ -299,6 +328,7 @@ impl Window {
             self.resting.remove(&(slot.due_ms, offset));
             self.parkable.remove(&(slot.due_ms, offset));
             self.parking.remove(&offset);
+            self.unread.remove(&offset);
             self.recalled.remove(&offset);
             self.finish(offset);
             if offset < self.state.log_start {

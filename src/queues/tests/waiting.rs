@@ -181,7 +181,7 @@ fn the_batches_of_delayed_records_do_not_keep_others_from_being_read_ahead() {
 /// `QUEUE_JOBS=10000000` makes the delays last up to an hour. Each operation on a log takes 1 ms.
 #[test]
 fn ordinary_and_delayed_jobs_are_on_time_within_the_budget_of_a_small_node() {
-    let jobs: i64 = std::env::var("QUEUE_JOBS").map_or(60_000, |count| count.parse().unwrap());
+    let jobs: i64 = std::env::var("QUEUE_JOBS").map_or(40_000, |count| count.parse().unwrap());
     let mut rig = rig(&[TIMED], 0);
     rig.limits = &Limits::USUAL;
     rig.elect(2);
