@@ -23,6 +23,7 @@
 //! | such entries from `TypedCalls` on, from feature level 12 on | 1 | bfb4333 |
 //! | such snapshots after one of these entries, or after an emit that is not plain | 2 | bfb4333 |
 //! | ledgers of queues, as records of their topics | 1 | ace6202 |
+//! | ledgers with trailers, which format 1 ignores, and from feature level 12 on with pages | 2 | 2f12eef |
 //! | objects in the bucket (`src/tier/format.rs`) | 1 | 08dcbed |
 //! | labels in these objects, patches, heartbeats, and generations of manifests and offsets | 1 | bc547d3 |
 //! | metadata log entries | 2 | 4281d30 |

@@ -49,7 +49,7 @@ pub fn hosts(apps: &Rc<Workloads>, node: usize, standing: Standing) -> Vec<Boxed
         let driver = Box::new(SimDriver(Rc::clone(&shared), shard));
         let mut host = ShardHost::new(node_id(node), shard, driver, apps.queues.bytes_max);
         host.add(Box::new(Services::new(BTreeMap::from([(services::SERVICE.into(), Arc::clone(&program))]))));
-        host.add(Box::new(Queues::new(apps.queues.limits)));
+        host.add(Box::new(Queues::new(apps.queues.limits[node])));
         Box::new(Watched(host, Rc::clone(&shared))) as BoxedHost<SimFront>
     };
     (0..shards).map(ShardId).map(host).collect()
