@@ -14,8 +14,8 @@ pub(super) const KEYS: &[Key] = &[
         NodeNumber,
         |c| c.cluster.node_id.0,
         [
-            "The id that clients see as the broker's. It must not change once the node has data. A name that ends in a number",
-            "stands for it: `node-1` is 1, and `auto` takes the name of this host, as pods of a StatefulSet have them.",
+            "The broker id. It must not change once the node has data. A name that ends in a number stands for that number:",
+            "`node-1` is 1. `auto` takes it from the host name, which suits the pods of a StatefulSet.",
         ]
     ),
     key!(
@@ -66,7 +66,7 @@ pub(super) const KEYS: &[Key] = &[
         |c| c.cluster.seeds,
         [
             "The first nodes, such as [n1.example:9093, n2.example:9093, n3.example:9093]; the same on all nodes, but each may",
-            "leave itself out. Together they found the cluster, once all run, and vote. Later nodes join through any of them.",
+            "leave itself out. They form the cluster once all of them run. Later nodes join through any of them.",
         ]
     ),
     key!(
@@ -100,7 +100,8 @@ pub(super) const KEYS: &[Key] = &[
         count("a number of connections", 1, 3),
         |c| c.cluster.tcp.connections_per_peer,
         [
-            "Pooled connections for calls to each node. Snapshots get the second, and metadata entries the third.",
+            "Connections for calls (RPCs) to each node. With 1, all calls share it. With 2, Raft snapshots have their own. With",
+            "3, so do Raft log entries. Records use separate connections.",
         ]
     ),
     key!(
@@ -144,40 +145,38 @@ pub(super) const KEYS: &[Key] = &[
         Or("auto", count("a number", 1, SEEDS_MAX_U32)),
         |c| c.cluster.raft.voters,
         [
-            "How many nodes vote on metadata, when there are so many; half of them, rounded down, may fail together.",
-            "`auto`: 3 in clusters of up to 4 nodes, 5 in larger ones unless that gives one of three racks a majority.",
+            "How many nodes vote on metadata, if the cluster has that many. A majority of them must be up. `auto`: 3 in",
+            "clusters of up to 4 nodes, 5 in larger ones unless that gives one of three racks a majority.",
         ]
     ),
     key!(
         "cluster.raft.heartbeat_interval_ms",
         ms(10, 10_000),
         |c| c.cluster.raft.heartbeat_interval,
-        ["How often the leader says that it is there.",]
+        ["How often the Raft leader sends heartbeats.",]
     ),
     key!(
         "cluster.raft.election_timeout_ms",
         ms(50, 60_000),
         |c| c.cluster.raft.election_timeout,
         [
-            "How long a leader must be silent, at least, before another stands; each wait is drawn from once to twice that.",
-            "A new leader stands within four times that. The same on all nodes.",
+            "How long the Raft leader must be silent, at least, before a voter starts an election. Each wait is random, up to",
+            "twice this value, and an election starts within four times this value. The same on all nodes.",
         ]
     ),
     key!(
         "cluster.raft.snapshot_threshold",
         count("a number", 100, 10_000_000),
         |c| c.cluster.raft.snapshot_threshold,
-        [
-            "How many changes of the metadata come between two snapshots of it. After each the log before it is given up.",
-        ]
+        ["Entries of the metadata log between two snapshots. Older entries are deleted after a snapshot.",]
     ),
     key!(
         "cluster.replication.lag_max_ms",
         ms(500, 600_000),
         |c| c.cluster.replication.lag_max,
         [
-            "How long a replica may lack records of its leader's log before the leader has it taken out of the in-sync",
-            "replicas; a produce with `acks=all` waits for a silent one as long.",
+            "How long a follower may lag before it is removed from the ISR (Kafka: `replica.lag.time.max.ms`). A produce with",
+            "`acks=all` waits up to this long for a silent follower.",
         ]
     ),
     key!(
@@ -195,8 +194,8 @@ pub(super) const KEYS: &[Key] = &[
         size(MIB, GIB, 1),
         |c| c.cluster.replication.stream_credit_bytes,
         [
-            "Record bytes that may be on their way from one shard to one that follows it. More fills longer distances and",
-            "takes more memory: so much for each shard that a shard follows.",
+            "Record bytes in flight from a leading shard to a following shard. Raise it for links with a long round trip. A",
+            "shard may need this much memory for each shard that it follows. A node with little memory lowers it.",
         ]
     ),
     key!(
@@ -204,8 +203,8 @@ pub(super) const KEYS: &[Key] = &[
         Or("none", size(MIB, 1024 * GIB, 1)),
         |c| c.cluster.replication.catch_up_bytes_per_second,
         [
-            "How fast replicas that are not in sync may read from this node, shared by the shards.",
-            "`none`: as fast as those in sync leave room for, and faster while they do not come closer to the end.",
+            "How fast replicas that are not in sync may read from this node, shared by the shards. `none`: they get the",
+            "capacity that in-sync replicas leave, and more while their lag is not shrinking.",
         ]
     ),
     key!(
@@ -213,8 +212,8 @@ pub(super) const KEYS: &[Key] = &[
         ms(0, 60_000),
         |c| c.cluster.groups.first_rebalance_delay,
         [
-            "How long the first members of a group wait for others, so that these do not begin with a rebalance. The wait",
-            "begins anew for each that comes.",
+            "How long an empty group waits for more members before its first rebalance. Each new member restarts the wait",
+            "(Kafka: `group.initial.rebalance.delay.ms`).",
         ]
     ),
     key!(
@@ -256,8 +255,8 @@ pub(super) const KEYS: &[Key] = &[
         Or("auto", count("a port", 1, 65_535)),
         |c| c.cluster.swim.port,
         [
-            "The UDP port, at the address of cluster_addr; the same on all nodes, unless it is `auto`: then each node takes",
-            "the number of its TCP port for the other nodes.",
+            "The UDP port of gossip, at the IP address of cluster_addr. `auto`: the port number of each node's cluster_addr.",
+            "Any other value must be the same on all nodes.",
         ]
     ),
     key!(
@@ -265,8 +264,8 @@ pub(super) const KEYS: &[Key] = &[
         Or("auto", Addr),
         |c| c.cluster.swim.addr_advertised,
         [
-            "IP address and UDP port that other nodes are told to send to. `auto`: that of cluster_addr_advertised, whose",
-            "host name is resolved again while its address is not local. Needed when it means something else elsewhere.",
+            "IP address and UDP port that other nodes are told to send to. `auto`: that of cluster_addr_advertised, whose host",
+            "name is resolved again while its address is not local. Set it if other nodes resolve that name differently.",
         ]
     ),
     key!(
@@ -274,8 +273,7 @@ pub(super) const KEYS: &[Key] = &[
         ms(20, 60_000),
         |c| c.cluster.swim.ping_interval,
         [
-            "Each node asks one other in each interval whether it is there. A crash is known to all after about five of",
-            "them in a small cluster.",
+            "How often each node probes one other node. In a small cluster, all know of a crash after about five intervals.",
         ]
     ),
     key!(
@@ -283,14 +281,15 @@ pub(super) const KEYS: &[Key] = &[
         ms(5, 30_000),
         |c| c.cluster.swim.ping_timeout,
         [
-            "How long it waits for the answer before it asks others to try. Above the usual round trip, below the interval.",
+            "How long a node waits for the answer to a probe before it asks others to try. Keep it above the usual round trip,",
+            "and below ping_interval_ms.",
         ]
     ),
     key!(
         "cluster.swim.indirect_probes",
         count("a number", 0, 16),
         |c| c.cluster.swim.indirect_probes,
-        ["How many others it asks.",]
+        ["How many other nodes are asked to probe a node that did not answer.",]
     ),
     key!(
         "cluster.swim.suspicion_multiplier",
@@ -311,15 +310,15 @@ pub(super) const KEYS: &[Key] = &[
         "cluster.topic_defaults.replication_factor",
         count("a number", 1, 32),
         |c| c.cluster.topic_defaults.replication_factor,
-        ["Replicas of each partition of a topic: as many nodes have to be there when it is made.",]
+        ["Replicas of each partition. The cluster needs at least that many nodes.",]
     ),
     key!(
         "cluster.topic_defaults.min_insync_replicas",
         count("a number", 1, 32),
         |c| c.cluster.topic_defaults.isr_min,
         [
-            "In-sync replicas without which a produce with acks=all is refused. The first node to lead the cluster's metadata",
-            "makes this and `durability` defaults of the whole cluster; change them there from then on.",
+            "The fewest in-sync replicas with which acks=all is accepted. The first controller stores this and `durability` as",
+            "cluster-wide defaults. After that, change them as broker defaults with kafka-configs.",
         ]
     ),
     key!(
@@ -362,19 +361,19 @@ pub(super) const KEYS: &[Key] = &[
         "cluster.topic_defaults.segment_bytes",
         size(SEGMENT_BYTES_MIN as u64, i32::MAX as u64, 1),
         |c| c.cluster.topic_defaults.segment_bytes,
-        ["The size of the files that hold a partition (segment.bytes); records are deleted by whole files.",]
+        ["The size of a segment file (segment.bytes). Retention deletes whole segments.",]
     ),
     key!(
         "cluster.topic_defaults.segment_ms",
         ms(1, CENTURY_MS),
         |c| c.cluster.topic_defaults.segment_age,
-        ["The age at which such a file is closed and the next one begun, however small (segment.ms).",]
+        ["The age at which a segment is rolled, however small it is (segment.ms).",]
     ),
     key!(
         "cluster.topic_defaults.tombstone_ms",
         ms(0, CENTURY_MS),
         |c| c.cluster.topic_defaults.tombstone_age,
-        ["How long a compacted topic keeps the deletion of a key (delete.retention.ms).",]
+        ["How long a compacted topic keeps tombstones (delete.retention.ms).",]
     ),
     key!(
         "cluster.topic_defaults.compaction_lag_ms",
@@ -423,7 +422,7 @@ pub(super) const KEYS: &[Key] = &[
         Or("none", ms(1000, CENTURY_MS)),
         |c| c.cluster.balancer.dead_after,
         [
-            "How long a node that is not drained is down before its replicas are made anew elsewhere. `none`: never."
+            "How long a node may be down before its replicas are rebuilt elsewhere, unless it is drained. `none`: for ever.",
         ]
     ),
     key!(
@@ -431,7 +430,8 @@ pub(super) const KEYS: &[Key] = &[
         count("a number", 20, 100),
         |c| c.cluster.balancer.disk_percent_max,
         [
-            "A fuller disk gives up replicas until it is 5 points below this. Disks take them up to 10 points below."
+            "Replicas move off a disk that is fuller than this, until it is 5 percentage points below. They move to disks that",
+            "stay 10 points below.",
         ]
     ),
     key!(
@@ -445,8 +445,8 @@ pub(super) const KEYS: &[Key] = &[
         Or("none", size(64 * KIB, 1024 * GIB, 1)),
         |c| c.cluster.balancer.bytes_per_second,
         [
-            "How fast a node receives these replicas: each gets this divided by `moves_max`, plus 1.5 times what is produced",
-            "to it. `none`: as fast as any replica that catches up.",
+            "How fast a node receives the replicas that the balancer moves. Each move gets this divided by `moves_max`, plus",
+            "1.5 times its partition's produce rate. `none`: as fast as any replica that catches up.",
         ]
     ),
 ];

@@ -102,13 +102,10 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("cluster", "Who this node is and what it serves."),
     ("cluster.tcp", "Connections between nodes. The times apply to QUIC as well."),
     ("cluster.quic", "Calls between nodes with `transport: quic`."),
-    ("cluster.raft", "How the nodes agree on who they are, on topics and on settings."),
+    ("cluster.raft", "The Raft group that holds the metadata: nodes, topics and settings."),
     ("cluster.replication", "How records get from the leader of a partition to its other replicas."),
     ("cluster.groups", "Consumer groups."),
-    (
-        "cluster.swim",
-        "How the nodes find out who of them is alive, by gossip over UDP; times should be the same on all nodes.",
-    ),
+    ("cluster.swim", "Failure detection by gossip over UDP. The times should be the same on all nodes."),
     ("cluster.topic_defaults", "What a topic gets when its creator says nothing else."),
     ("cluster.placement", "Where the replicas of new partitions go."),
     ("cluster.balancer", "How replicas move between nodes with `cluster.balance`; the same on all nodes."),
@@ -130,7 +127,7 @@ pub const SECTIONS: &[(&str, &str)] = &[
         "The bucket for the history of topics with remote.storage.enable; the same on all nodes.",
     ),
     ("kafka", "The listeners for Kafka clients."),
-    ("admin", "Metrics and health over HTTP."),
+    ("admin", "The admin port, which speaks HTTP."),
     ("log", "What the node prints about itself, on standard error."),
 ];
 
@@ -156,8 +153,8 @@ const TOP: &[Key] = &[
         Or("auto", size(32 * MIB, 1024 * 1024 * GIB, 1)),
         |c| c.memory_bytes,
         [
-            "Memory that this node may use in all. Recent records, requests and answers share it, and clients are slowed down",
-            "at its end. `auto`: what the container or host allows; say less when others need their part of that.",
+            "The node's total memory budget. Recent records, requests and responses share it, and clients are slowed down when",
+            "it runs out. `auto`: the limit of the container or host; set less if other programs share that.",
         ]
     ),
 ];

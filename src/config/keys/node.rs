@@ -28,9 +28,9 @@ pub(super) const KEYS: &[Key] = &[
         Or("auto", Flag),
         |c| c.cores.pin,
         [
-            "Whether threads are pinned to their cores. `auto`: when cores are named, or when each thread has a core to",
-            "itself, no CPU quota applies and no other node is pinned there. In a container nobody can see that of others:",
-            "say `true` when the cores are for this node alone.",
+            "Whether threads are pinned to their cores. `auto`: when cores are named, or when each thread has a core to itself,",
+            "no CPU quota applies and no other node is pinned there. A node in a container cannot see other nodes: set `true`",
+            "if the cores are for it alone.",
         ]
     ),
     key!(
@@ -47,7 +47,7 @@ pub(super) const KEYS: &[Key] = &[
         words::<Runtime>(),
         |c| c.cores.runtime,
         [
-            "What runs a shard: `uring`, a plain loop, or `glommio`, an executor (in a build with that feature).",
+            "What runs a shard: `uring`, the built-in loop (also on epoll), or `glommio` (in a build with that feature).",
         ]
     ),
     key!(
@@ -87,15 +87,18 @@ pub(super) const KEYS: &[Key] = &[
         size(MIB, 4 * GIB, 4096),
         |c| c.storage.journal_file_bytes,
         [
-            "The size of one journal file. Each shard writes two with zeros ahead of their use. The default shrinks",
-            "until those take at most 1GiB together, and a 16th of the disk.",
+            "The size of one file of the journal, a shard's write-ahead log. Each shard fills two with zeros in advance. The",
+            "default shrinks until all of those take at most 1GiB, and a 16th of the disk.",
         ]
     ),
     key!(
         "storage.tail_bytes",
         size(MIB, 1024 * GIB, 1),
         |c| c.storage.tail_bytes,
-        ["Memory for recent records, which consumers read without touching the disk; shared by the shards.",]
+        [
+            "Memory for recent records, which consumers read without touching the disk; shared by the shards. A node with",
+            "little memory lowers it.",
+        ]
     ),
     key!(
         "storage.burst_bytes",
@@ -111,8 +114,8 @@ pub(super) const KEYS: &[Key] = &[
         Or("auto", size(64 << 10, 64 * MIB, 4096)),
         |c| c.storage.disk_window_bytes,
         [
-            "How much bulk and background work the disk is given at a time while small `fsync` appends are about. Less keeps",
-            "those faster, more keeps the rest faster. `auto`: the node learns it; `highwater tune disk` measures it.",
+            "Bytes of bulk and background I/O in flight while there are small `fsync` appends. Less lowers the latency of those",
+            "appends; more raises throughput. `auto`: the node learns it; `highwater tune disk` measures it.",
         ]
     ),
     key!(
@@ -308,7 +311,10 @@ pub(super) const KEYS: &[Key] = &[
         "kafka.fetch_bytes_max",
         size(KIB, GIB, 1),
         |c| c.kafka.fetch_bytes_max,
-        ["The most record bytes in one answer to a fetch; a single larger batch is answered whole.",]
+        [
+            "The most record bytes in one fetch response; a single larger batch is sent whole. A node with little memory lowers",
+            "it.",
+        ]
     ),
     key!(
         "kafka.transaction_timeout_ms_max",
@@ -354,14 +360,17 @@ pub(super) const KEYS: &[Key] = &[
         size(64 * KIB, GIB, 1),
         |c| c.kafka.unsent_bytes_max,
         [
-            "Answers that may wait in one connection for a slow reader. At the bound its requests are no longer read.",
+            "Response bytes that may be queued for one slow client. At this limit its requests are no longer read. A node with",
+            "little memory lowers it.",
         ]
     ),
     key!(
         "admin.addr",
         Or("none", Addr),
         |c| c.admin.addr,
-        ["IP address and port of /metrics, /healthz and /readyz. `none` switches them off.",]
+        [
+            "IP address and port for the admin page, the `highwater` commands, metrics and health checks. `none` closes it.",
+        ]
     ),
     key!(
         "admin.access",

@@ -9,8 +9,8 @@ pub(super) const KEYS: &[Key] = &[
         Or("none", SecretText),
         |c| c.security.cluster_secret,
         [
-            "What all nodes of the cluster share and nobody else knows, 16 bytes or more. Never shown. A flag or a variable",
-            "can be seen by others on the host: cluster_secret_file is the better way.",
+            "The secret that all nodes share, 16 bytes or more. It is never shown. Prefer cluster_secret_file, because other",
+            "users of the host may see a flag or a variable.",
         ]
     ),
     key!(

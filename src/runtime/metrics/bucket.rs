@@ -12,13 +12,17 @@ const BUCKET: [Family<Status>; 11] = [
     gauge("bucket_is_behind", "1 while records wait much longer for their upload than they should.", |s| {
         u64::from(s.is_behind)
     }),
-    gauge("bucket_backlog_bytes", "What this node's replicas must keep until it is uploaded.", |s| {
-        s.backlog_bytes
+    gauge(
+        "bucket_backlog_bytes",
+        "Bytes that this node's replicas must keep until they are uploaded.",
+        |s| s.backlog_bytes,
+    ),
+    gauge("bucket_lag_seconds", "How long the oldest record of the upload backlog has waited.", |s| {
+        s.lag_seconds
     }),
-    gauge("bucket_lag_seconds", "How long the oldest of that has waited.", |s| s.lag_seconds),
     gauge(
         "bucket_disk_full_in_seconds",
-        "When a stuck backlog will have filled the disk; absent unless it grows.",
+        "Time until the upload backlog fills the disk; absent unless the backlog grows.",
         |s| s.full_in_seconds.unwrap_or(u64::MAX),
     ),
     gauge("bucket_cache_bytes", "Memory that holds what was read from the bucket.", |s| s.cache_bytes),

@@ -110,7 +110,7 @@ pub(super) fn render(snapshot: &Snapshot, high_watermarks: &HighWatermarks) -> S
         }
     }
     let name = "highwater_group_lags_unknown";
-    out.family(name, Kind::Gauge, "Pairs of group and topic that have offsets in this text, but no lag.");
+    out.family(name, Kind::Gauge, "Pairs of group and topic with committed offsets whose lag is unknown.");
     out.sample(name, &[], unknown);
     out.text
 }

@@ -77,7 +77,7 @@ const CONTROL: [Family<ControlStats>; 21] = [
     gauge("control_requests_waiting", "Requests that the control core has not answered yet.", |s| {
         s.requests_waiting
     }),
-    counter("control_requests_timed_out_total", "Requests whose time was up before they were done.", |s| {
+    counter("control_requests_timed_out_total", "Requests to the control core that timed out.", |s| {
         s.requests_timed_out
     }),
     counter("metadata_proposals_total", "Entries proposed to the metadata log.", |s| s.proposals),
@@ -87,17 +87,17 @@ const CONTROL: [Family<ControlStats>; 21] = [
     counter("metadata_commits_total", "Entries of the metadata log applied since the start.", |s| s.commits),
     counter(
         "nodes_fenced_by_controller_total",
-        "Times that this node, as the controller, took another for dead.",
+        "Times that this node, as the controller, fenced a node.",
         |s| s.fences,
     ),
     counter(
         "leader_elections_total",
-        "Partitions of the cluster that got another leader, or the same one anew, as this node heard.",
+        "Partition leader elections that this node has seen in the cluster, re-elections included.",
         |s| s.elections,
     ),
     counter(
         "unclean_leader_elections_total",
-        "Those of them whose leader may lack records that were acknowledged.",
+        "Partition leader elections whose winner may lack acknowledged records.",
         |s| s.elections_unclean,
     ),
     gauge("metadata_term", "The term of the metadata log.", |s| s.term),
@@ -105,13 +105,13 @@ const CONTROL: [Family<ControlStats>; 21] = [
         u64::from(s.leader.is_some())
     }),
     gauge("groups", "Consumer groups that this node coordinates.", |s| s.groups.groups),
-    gauge("group_members", "Members of these groups.", |s| s.groups.members),
+    gauge("group_members", "Members of the groups that this node coordinates.", |s| s.groups.members),
     counter("group_rebalances_total", "Rebalances of groups that began a new generation.", |s| {
         s.groups.rebalances
     }),
     counter(
         "group_members_expired_total",
-        "Members that were taken for dead: they sent no heartbeat.",
+        "Group members removed after a session or rebalance timeout.",
         |s| s.groups.expired,
     ),
     counter("group_commits_total", "Offsets that groups committed.", |s| s.groups.commits),
@@ -129,13 +129,13 @@ const CONTROL: [Family<ControlStats>; 21] = [
 const IMAGE: [Family<Image>; 10] = [
     gauge("metadata_revision", "The last applied entry of the metadata log.", |i| i.revision.0),
     gauge("nodes", "Nodes of the cluster.", |i| i.nodes.len() as u64),
-    gauge("nodes_fenced", "Nodes that are starting, or are taken for dead.", |i| {
+    gauge("nodes_fenced", "Nodes that may not lead: starting, stopped or unresponsive.", |i| {
         i.nodes.values().filter(|node| node.fenced).count() as u64
     }),
     gauge("partitions_without_leader", "Partitions that nobody leads.", |i| i.leaderless_count() as u64),
     gauge(
         "partitions_balancing",
-        "Partitions that the planner moves, and whose old replicas are all in sync.",
+        "Partitions being moved for balance whose old replicas are all in sync.",
         |i| {
             let moving = i.balance.moves.keys().filter_map(|id| i.partition(*id));
             moving
@@ -167,12 +167,8 @@ const RAFT_STATUS: [Family<Status>; 9] = [
 ];
 
 const RAFT: [Family<RaftStats>; 12] = [
-    counter("raft_proposals_repeated_total", "Attempts beyond the first of a proposal.", |s| {
-        s.proposals_repeated
-    }),
-    counter("raft_forwarded_total", "Proposals of other nodes that this one took in as leader.", |s| {
-        s.forwarded
-    }),
+    counter("raft_proposals_repeated_total", "Retries of proposals.", |s| s.proposals_repeated),
+    counter("raft_forwarded_total", "Proposals that other nodes forwarded to this leader.", |s| s.forwarded),
     counter("raft_duplicates_total", "Entries that were in the log already, and had no effect.", |s| {
         s.duplicates
     }),
@@ -194,16 +190,16 @@ const RAFT: [Family<RaftStats>; 12] = [
 ];
 
 const GOSSIP: [Family<GossipView>; 21] = [
-    gauge("gossip_local_health", "How far this node doubts itself: 0 is healthy, 8 is the worst.", |g| {
+    gauge("gossip_local_health", "Signs that this node itself is slow: 0 is healthy, 8 is the worst.", |g| {
         u64::from(g.local_health)
     }),
-    counter("gossip_probes_total", "Members asked whether they are there.", |g| g.stats.probes),
+    counter("gossip_probes_total", "Probes sent to check that a member is alive.", |g| g.stats.probes),
     counter("gossip_probes_failed_total", "Probes that nobody answered.", |g| g.stats.probes_failed),
     counter("gossip_probes_void_total", "Probes that do not count, as this node was stalled.", |g| {
         g.stats.probes_void
     }),
     counter("gossip_acks_total", "Probes that were answered.", |g| g.stats.acks),
-    counter("gossip_nacks_total", "Words of other members that they had no answer either.", |g| {
+    counter("gossip_nacks_total", "Indirect probes for which the relay reported no answer.", |g| {
         g.stats.nacks
     }),
     counter("gossip_indirect_probes_total", "Times that others were asked to probe a member.", |g| {
@@ -214,12 +210,12 @@ const GOSSIP: [Family<GossipView>; 21] = [
     counter("gossip_confirmations_total", "Suspicions that another member confirmed.", |g| {
         g.stats.confirmations
     }),
-    counter("gossip_refutations_total", "Times that this node objected to being suspected.", |g| {
+    counter("gossip_refutations_total", "Times that this node refuted a suspicion of itself.", |g| {
         g.stats.refutations
     }),
     counter("gossip_deaths_total", "Members that became dead, as this node sees it.", |g| g.stats.deaths),
-    counter("gossip_syncs_total", "Comparisons of the whole table with another member's.", |g| g.stats.syncs),
-    counter("gossip_members_refused_total", "New members not taken in because of a bound.", |g| {
+    counter("gossip_syncs_total", "Comparisons of the member list with another node's.", |g| g.stats.syncs),
+    counter("gossip_members_refused_total", "New members ignored because of a rate or size limit.", |g| {
         g.stats.members_refused
     }),
     counter("gossip_received_datagrams_total", "Datagrams received.", |g| g.stats.datagrams_received),
@@ -229,7 +225,7 @@ const GOSSIP: [Family<GossipView>; 21] = [
         g.stats.datagrams_unencrypted
     }),
     counter("gossip_sent_bytes_total", "Bytes of datagrams sent.", |g| g.stats.bytes_sent),
-    counter("gossip_dropped_datagrams_total", "Datagrams dropped because too many waited.", |g| {
+    counter("gossip_dropped_datagrams_total", "Datagrams dropped because their queue was full.", |g| {
         g.stats.datagrams_dropped
     }),
     counter("gossip_send_failures_total", "Datagrams that the operating system did not take.", |g| {
@@ -244,25 +240,23 @@ const MEMBER_STATUSES: [swim::Status; 4] =
 type Latency<S> = (&'static str, &'static str, fn(&S) -> &Histogram<u64>);
 
 const RAFT_LATENCIES: [Latency<RaftStats>; 4] = [
-    ("highwater_raft_proposal_seconds", "From a proposal to its being applied here.", |s| &s.proposal_nanos),
-    ("highwater_raft_append_seconds", "From an append to the Raft log to its being durable.", |s| {
+    ("highwater_raft_proposal_seconds", "Time until a proposal is applied on this node.", |s| {
+        &s.proposal_nanos
+    }),
+    ("highwater_raft_append_seconds", "Time until an append to the Raft log is durable.", |s| {
         &s.append_nanos
     }),
-    ("highwater_raft_vote_seconds", "From a vote to its being durable.", |s| &s.vote_nanos),
-    ("highwater_raft_flush_seconds", "Transactions of the Raft log, each with its flush.", |s| {
+    ("highwater_raft_vote_seconds", "Time until a vote is durable.", |s| &s.vote_nanos),
+    ("highwater_raft_flush_seconds", "Time to write and flush a transaction of the Raft log.", |s| {
         &s.flush_nanos
     }),
 ];
 
 const LOOP_LATENCIES: [Latency<LoopStats>; 2] = [
-    (
-        "highwater_control_lag_seconds",
-        "How much later than it was due a timer of the control core ran.",
-        |s| &s.lag_nanos,
-    ),
+    ("highwater_control_lag_seconds", "How late the timers of the control core fire.", |s| &s.lag_nanos),
     (
         "highwater_control_delta_seconds",
-        "From a committed entry at the control core to a shard's word that it acts on it.",
+        "From a committed metadata entry until a shard confirms that it has applied it.",
         |s| &s.delta_nanos,
     ),
 ];
@@ -288,7 +282,7 @@ const SHARD: [Family<ShardStats>; 39] = [
     counter("disk_reads_total", "Reads that went to the disk, beyond the records in memory.", |s| {
         s.reads_from_disk
     }),
-    counter("reads_pointed_total", "Reads answered with the name of a replica in the client's rack.", |s| {
+    counter("reads_pointed_total", "Fetches redirected to a replica in the client's rack.", |s| {
         s.reads_pointed
     }),
     counter("mail_sent_total", "Operations and answers sent to other shards.", |s| s.mail_sent),
@@ -315,9 +309,11 @@ const SHARD: [Family<ShardStats>; 39] = [
     gauge("segments", "Segments of the shard's partitions.", |s| s.storage.segments),
     gauge("segment_bytes", "Bytes of the segments of the shard's partitions.", |s| s.storage.segment_bytes),
     counter("checkpoints_total", "Checkpoints of the journal.", |s| s.storage.checkpoints),
-    counter("adopted_bytes_total", "Bytes that reached a segment without being written again.", |s| {
-        s.storage.adopted_bytes
-    }),
+    counter(
+        "adopted_bytes_total",
+        "Bytes that became part of a segment by linking a journal file, without a copy.",
+        |s| s.storage.adopted_bytes,
+    ),
     counter("segments_deleted_total", "Segments deleted by retention or by clients.", |s| {
         s.storage.segments_deleted
     }),
@@ -377,8 +373,16 @@ pub(super) async fn scrape(
 /// Renders the metrics of the data directory's file system. `space` is `(total bytes, free bytes)`.
 pub(super) fn disk(space: (u64, u64)) -> String {
     const DISK: [Family<(u64, u64)>; 2] = [
-        gauge("disk_bytes", "Size of the data directory's file system.", |space| space.0),
-        gauge("disk_free_bytes", "Bytes of it that the node can still use.", |space| space.1),
+        gauge(
+            "disk_bytes",
+            "Size of the data directory's file system; with two disks, of the fuller one.",
+            |space| space.0,
+        ),
+        gauge(
+            "disk_free_bytes",
+            "Free bytes of the data directory's file system; with two disks, of the fuller one.",
+            |space| space.1,
+        ),
     ];
     let mut out = Exposition::default();
     out.whole(&DISK, &space);
@@ -439,7 +443,7 @@ fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
 fn raft(out: &mut Exposition, status: &Status, stats: &RaftStats) {
     out.whole(&RAFT_STATUS, status);
     let name = "highwater_raft_lag_entries";
-    out.family(name, Kind::Gauge, "Entries that a member lacks of the leader's log; told by the leader.");
+    out.family(name, Kind::Gauge, "Entries by which a member lags. Only the Raft leader reports it.");
     for (node, progress) in &status.progress {
         let next = |index: Option<u64>| index.map_or(0, |index| index + 1);
         let lag = next(status.last_log).saturating_sub(next(progress.matched));
@@ -461,12 +465,12 @@ fn gossip(out: &mut Exposition, view: &GossipView) {
     }
     out.whole(&GOSSIP, view);
     let name = "highwater_gossip_rejected_datagrams_total";
-    out.family(name, Kind::Counter, "Datagrams that were not taken in, by reason.");
+    out.family(name, Kind::Counter, "Datagrams rejected, by reason.");
     for (reject, count) in Reject::ALL.iter().zip(view.stats.rejected) {
         out.sample(name, &[("reason", &reject.name())], count);
     }
     let name = "highwater_gossip_key_datagrams_total";
-    out.family(name, Kind::Counter, "Authentic datagrams received, by the key that they came under.");
+    out.family(name, Kind::Counter, "Authenticated datagrams received, by gossip key.");
     for (key, received) in &view.keys {
         out.sample(name, &[("key", key)], received);
     }
@@ -477,7 +481,7 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
     out.family(
         name,
         Kind::Gauge,
-        "Whether the shard answered in time. One that did not has no other numbers.",
+        "1 if the shard answered the scrape in time. Otherwise its other metrics are absent.",
     );
     for (shard, stats) in &snapshot.shards {
         out.sample(name, &[("shard", shard)], u8::from(stats.is_some()));
@@ -562,7 +566,7 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
     }
     stalls(out, &up);
     let name = "highwater_handoff_pause_seconds";
-    out.family(name, Kind::Histogram, "How long a replica that went to another shard held its requests.");
+    out.family(name, Kind::Histogram, "How long requests waited while a replica moved to another shard.");
     for (shard, stats) in &up {
         if let Some(recorded) = &stats.handoff_pauses {
             out.latencies(name, &[("shard", shard)], recorded, 1);
@@ -586,7 +590,7 @@ fn stalls(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
         }
     }
     let name = "highwater_stalls_total";
-    out.family(name, Kind::Counter, "Turns of 2 ms or more, by cause.");
+    out.family(name, Kind::Counter, "Turns of the shard's loop that took 2 ms or more, by cause.");
     for (shard, stats) in up {
         for (cause, count) in &stats.stalls.by_cause {
             out.sample(name, &[("shard", shard), ("cause", &cause.name())], count);
@@ -605,7 +609,7 @@ fn stalls(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
         }
     }
     let name = "highwater_answer_held_seconds";
-    out.family(name, Kind::Histogram, "How long a producer's answer was held to slow it down, by reason.");
+    out.family(name, Kind::Histogram, "How long a produce response was delayed as backpressure, by reason.");
     for (shard, stats) in up {
         for (reason, recorded) in &stats.stalls.held_answers {
             out.latencies(name, &[("shard", shard), ("reason", reason)], recorded, 1);
@@ -626,7 +630,7 @@ fn partitions(out: &mut Exposition, snapshot: &Snapshot) {
     let all: u64 = snapshot.shards.iter().flat_map(|(_, stats)| stats).map(|s| s.partitions_total).sum();
     let name = "highwater_partitions_unlisted";
     let help = format!(
-        "Partitions of this node without offsets in this text, which lists {PARTITIONS_MAX} at most."
+        "Partitions of this node whose offsets are left out; the metrics list {PARTITIONS_MAX} at most."
     );
     out.family(name, Kind::Gauge, &help);
     out.sample(name, &[], all.saturating_sub(listed.len() as u64));
@@ -644,7 +648,7 @@ fn groups(out: &mut Exposition, snapshot: &Snapshot) {
     out.family(name, Kind::Histogram, "From a commit's arrival at its coordinator to its answer.");
     out.powers(name, &[], &stats.commit_times);
     let name = "highwater_group_offsets_unlisted";
-    out.family(name, Kind::Gauge, "Committed offsets beyond the number that this text lists.");
+    out.family(name, Kind::Gauge, "Committed offsets left out of the metrics to limit their size.");
     out.sample(name, &[], stats.offsets.saturating_sub(snapshot.group_offsets.len() as u64));
     let name = "highwater_group_committed_offset";
     out.family(name, Kind::Gauge, "The group's committed offset. Its lag is the high watermark minus this.");

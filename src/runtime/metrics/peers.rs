@@ -10,7 +10,7 @@ use crate::net::stats::{ClassStats, NetStats, PeerStats};
 
 const NET: [Family<NetStats>; 3] = [
     gauge("peer_connections_inbound", "Open connections for calls that other nodes opened.", |s| s.inbound),
-    gauge("peer_connections_unproven", "Connections whose other end has not proven who it is.", |s| {
+    gauge("peer_connections_unproven", "Inbound connections of nodes that are not yet authenticated.", |s| {
         s.unproven
     }),
     gauge("peer_calls_waiting_bytes", "Bytes of other nodes' calls that this node has not answered.", |s| {

@@ -13,7 +13,7 @@ pub(super) fn render(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
         out.sample(name, &[("shard", shard), ("protocol", &of.name), ("index", &of.index)], of.connections);
     }
     let name = "highwater_protocol_unsent_bytes";
-    out.family(name, Kind::Gauge, "Bytes that wait for the clients of such a protocol to read them.");
+    out.family(name, Kind::Gauge, "Bytes queued for the clients of an embedded protocol.");
     for (shard, of) in all() {
         out.sample(name, &[("shard", shard), ("protocol", &of.name), ("index", &of.index)], of.unsent_bytes);
     }
@@ -21,7 +21,7 @@ pub(super) fn render(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
     out.family(
         name,
         Kind::Counter,
-        "Connections, traffic and reads of such a protocol, and what the program counts.",
+        "Connections, traffic, reads and custom counters of an embedded protocol.",
     );
     for (shard, of) in all() {
         for (event, count) in &of.events {

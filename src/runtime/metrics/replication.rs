@@ -12,7 +12,7 @@ use super::{Exposition, Family, Kind, Label, counter, gauge};
 const REPLICATION: [Family<ReplicationStats>; 23] = [
     gauge("partitions_led", "Partitions that the shard leads.", |r| r.leading),
     gauge("partitions_followed", "Partitions that the shard follows.", |r| r.following),
-    gauge("partitions_offline", "Partitions with a replica on the shard that nobody leads.", |r| r.offline),
+    gauge("partitions_offline", "Leaderless partitions with a replica on the shard.", |r| r.offline),
     gauge("partitions_under_replicated", "Partitions led here with a replica that is not in sync.", |r| {
         r.under_replicated
     }),
@@ -23,11 +23,11 @@ const REPLICATION: [Family<ReplicationStats>; 23] = [
     ),
     gauge(
         "replication_lag_records",
-        "Records that the slowest in-sync replica lacks, of the partition led here where that is most.",
+        "The largest lag in records of an in-sync follower, over the partitions led here.",
         |r| r.lag_records_max,
     ),
-    gauge("replication_streams_out", "Open streams to shards that follow.", |r| r.streams_out),
-    gauge("replication_streams_in", "Open streams to shards that are followed.", |r| r.streams_in),
+    gauge("replication_streams_out", "Open replication streams to followers.", |r| r.streams_out),
+    gauge("replication_streams_in", "Open replication streams from leaders.", |r| r.streams_in),
     counter("replication_sent_bytes_total", "Bytes of record batches sent to followers.", |r| r.bytes_out),
     counter(
         "replication_catch_up_bytes_total",
@@ -36,22 +36,22 @@ const REPLICATION: [Family<ReplicationStats>; 23] = [
     ),
     counter(
         "replication_urgent_bytes_total",
-        "Bytes of record batches sent, ahead of their turn, to followers that did not come closer to the end.",
+        "Bytes of record batches sent at raised priority to followers whose lag was not shrinking.",
         |r| r.bytes_out_urgent,
     ),
-    counter("replication_received_bytes_total", "Bytes of record batches taken over from leaders.", |r| {
+    counter("replication_received_bytes_total", "Bytes of record batches received from leaders.", |r| {
         r.bytes_in
     }),
-    counter("replication_dials_total", "Streams to leaders that were asked for.", |r| r.dials),
-    counter("replication_dial_failures_total", "Streams to leaders that could not be made.", |r| {
+    counter("replication_dials_total", "Attempts to open a stream to a leader.", |r| r.dials),
+    counter("replication_dial_failures_total", "Failed attempts to open a stream to a leader.", |r| {
         r.dials_failed
     }),
-    counter("replication_streams_broken_total", "Streams to leaders that broke, to be made again.", |r| {
-        r.streams_broken
-    }),
-    counter("replication_subscriptions_total", "Times that a replica began to be followed from here.", |r| {
-        r.subscriptions
-    }),
+    counter("replication_streams_broken_total", "Streams to leaders that broke.", |r| r.streams_broken),
+    counter(
+        "replication_subscriptions_total",
+        "Requests of followers to replicate a partition from this shard.",
+        |r| r.subscriptions,
+    ),
     counter("replication_subscriptions_refused_total", "Replication subscriptions that were refused.", |r| {
         r.subscriptions_refused
     }),
@@ -65,12 +65,14 @@ const REPLICATION: [Family<ReplicationStats>; 23] = [
     ),
     counter(
         "replication_truncations_below_high_watermark_total",
-        "Logs that were cut below what was known to be committed: records were lost.",
+        "Truncations below the high watermark, which remove committed records from a log.",
         |r| r.truncations_below_high_watermark,
     ),
-    counter("replication_misfits_total", "Batches of a leader that did not fit and were not taken.", |r| {
-        r.misfits
-    }),
+    counter(
+        "replication_misfits_total",
+        "Batches from a leader that a follower here could not append.",
+        |r| r.misfits,
+    ),
 ];
 
 const FOLLOWER: [Family<FollowerStats>; 2] = [
@@ -79,16 +81,14 @@ const FOLLOWER: [Family<FollowerStats>; 2] = [
         "Replicas on the node that are not in sync, of partitions led here.",
         |f| f.out_of_sync,
     ),
-    gauge(
-        "follower_lag_records",
-        "Records that the node's replica lacks, of the partition led here where that is most.",
-        |f| f.lag_records_max,
-    ),
+    gauge("follower_lag_records", "The node's largest lag in records, over the partitions led here.", |f| {
+        f.lag_records_max
+    }),
 ];
 
 pub(super) fn render(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
     let name = "highwater_replication_lag_seconds";
-    out.family(name, Kind::Gauge, "For how long the in-sync replica that lags most has done so.");
+    out.family(name, Kind::Gauge, "The longest lag of an in-sync follower, over the partitions led here.");
     for (shard, stats) in up {
         out.sample(name, &[("shard", shard)], stats.replication.lag_max.as_secs_f64());
     }
@@ -103,7 +103,7 @@ pub(super) fn render(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
         for_each_follower(up, |labels, follower| out.sample(&name, labels, (family.value)(follower)));
     }
     let name = "highwater_follower_lag_seconds";
-    out.family(name, Kind::Gauge, "For how long the node's replica has lagged that has done so longest.");
+    out.family(name, Kind::Gauge, "The node's longest lag, over the partitions led here.");
     for_each_follower(up, |labels, follower| out.sample(name, labels, follower.lag_max.as_secs_f64()));
     let name = "highwater_follower_ack_seconds";
     let help = "From sending records to the node to their acknowledgement, while its replica is in sync.";

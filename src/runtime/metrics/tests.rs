@@ -469,6 +469,7 @@ fn the_manual_lists_every_metric() {
     shard.stalls.by_cause = vec![(highwater_shards::observation::StallCause::Work, 1)];
     shard.handoff_pauses = latencies(&[100]);
     let text = render_now(&snapshot)
+        + &disk((2, 1))
         + &set_aside(0)
         + &io_backend(&Default::default())
         + &queues::render(&[Default::default()], 0);
