@@ -1,4 +1,5 @@
-//! Forwards operations to partition leaders on other nodes, as Kafka requests. Each handle has a line to each such node.
+//! Forwards operations to partition leaders on other nodes, as Kafka requests. Each handle has a connection to
+//! each such node.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

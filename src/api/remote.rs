@@ -186,7 +186,7 @@ impl Remote {
 
 /// Keeps the metadata of the topics in use up to date.
 struct Lookout {
-    /// The nodes to ask, in turn. `line` leads to the first.
+    /// The nodes to ask, in turn. `connection` leads to the first.
     addresses: Vec<String>,
     line_to: Box<dyn Fn(&str) -> Line + Send + Sync>,
     line: Option<Line>,
@@ -280,7 +280,7 @@ impl Lookout {
     }
 }
 
-/// Takes over what is news in a response, and returns whether there are other leaders.
+/// Takes over what is new in a response, and returns whether there are other leaders.
 fn adopt(image: &mut Image, response: &MetadataResponse) -> bool {
     let node = |id: &i32| u32::try_from(*id).ok().map(NodeId);
     for broker in &response.brokers {

@@ -174,7 +174,7 @@ impl Site {
         self.images.has_changed().is_err()
     }
 
-    /// Returns a new line to any node, including the local one.
+    /// Returns a new connection to any node, including the local one.
     pub fn line(self: &Arc<Self>, node: NodeId) -> Line {
         let site = Arc::clone(self);
         Line::new(self.io(), Arc::new(move || site.connect(node)))

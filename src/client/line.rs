@@ -1,7 +1,7 @@
 //! A connection with many requests in flight, and the one thread that serves all of them.
 //!
-//! A [`Client`] opens the connection and logs in. The line then takes its socket over, and opens another one when that
-//! fails. Responses come in the order of the requests, so a request that waits long needs a line of its own.
+//! A [`Client`] opens the connection and logs in. The pipeline then takes its socket over, and opens another one when that
+//! fails. Responses come in the order of the requests, so a request that waits long needs a connection of its own.
 
 #![expect(clippy::disallowed_types, reason = "driver: senders only try the lock, and never wait for it")]
 
@@ -30,7 +30,7 @@ type Open = Client<Box<dyn Transport>>;
 /// Opens a connection. It blocks, on a thread that ends when it is idle.
 pub type Dial = Arc<dyn Fn() -> Result<Open, Failure> + Send + Sync>;
 
-/// The thread on which lines and other tasks of a client run. It ends when this is dropped.
+/// The thread on which connections and other tasks of a client run. It ends when this is dropped.
 #[derive(Debug)]
 pub struct Io {
     handle: tokio::runtime::Handle,
@@ -39,7 +39,7 @@ pub struct Io {
 }
 
 impl Io {
-    /// With `is_direct`, whoever sends on an idle line writes to its socket, which saves waking this thread.
+    /// With `is_direct`, whoever sends on an idle connection writes to its socket, which saves waking this thread.
     pub fn start(is_direct: bool) -> io::Result<Self> {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder
@@ -161,7 +161,7 @@ impl Line {
 
 type Jobs = mpsc::UnboundedReceiver<Box<dyn Job>>;
 
-/// What the senders share with the line's task, which owns it.
+/// What the senders share with the connection's task, which owns it.
 #[derive(Default)]
 struct Shared {
     is_direct: bool,
@@ -173,7 +173,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// Writes a request if the line is idle. Otherwise counts it as queued, and returns it.
+    /// Writes a request if the connection is idle. Otherwise counts it as queued, and returns it.
     fn try_send(&self, job: Box<dyn Job>) -> Option<Box<dyn Job>> {
         if self.is_direct
             && let Ok(Some(connection)) = self.connection.try_lock().as_deref_mut()
@@ -238,7 +238,7 @@ impl Shared {
         self.queued.fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Returns when the line is dropped, or when the login has to be renewed, which a new connection does.
+    /// Returns when the last sender is dropped, or when the login has to be renewed, which a new connection does.
     async fn serve(&self, socket: &TcpStream, jobs: &mut Jobs) -> io::Result<()> {
         // One timer serves all requests, and is set again only when it has fired.
         let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));

@@ -29,7 +29,7 @@ const CLIENT_ID: &str = "highwater-cli";
 #[derive(Debug)]
 pub struct Client<S> {
     stream: S,
-    /// A second descriptor of the socket beneath `stream`, for a line to wait on.
+    /// A second descriptor of the socket beneath `stream`, for a pipelined connection to wait on.
     socket: Option<OwnedFd>,
     /// The node's address, as shown in error messages.
     address: String,

@@ -32,16 +32,16 @@ const LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Queues {
     limits: &'static Limits,
     desks: Map<PartitionId, Box<HostedDesk>>,
-    /// The groups of each partition by the latest metadata, until its desk has them.
+    /// The groups of each partition by the latest metadata, until its queue set has them.
     groups: BTreeMap<PartitionId, BTreeMap<String, Terms>>,
     memory: DeskMemory,
 }
 
-/// What the desks of a shard hold together.
+/// What the queue sets of a shard hold together.
 #[derive(Default)]
 struct DeskMemory {
     usage: QueueUsage,
-    /// The assignments of the desks whose reads wait for memory, the longest waiting first.
+    /// The assignments of the queue sets whose reads wait for memory, the longest waiting first.
     starved: VecDeque<GuestId>,
 }
 
@@ -56,7 +56,7 @@ impl DeskMemory {
         cx.refund(usage.bytes());
     }
 
-    /// Returns the desk that may read next, if one waits and there is memory.
+    /// Returns the queue set that may read next, if one waits and there is memory.
     fn next_reader(&self, cx: &Context<'_>) -> Option<GuestId> {
         self.starved.front().copied().filter(|_| !self.usage.is_tight(cx.resources.bytes_max))
     }
@@ -128,7 +128,7 @@ impl Queues {
         hosted.step(cx, &mut self.memory, |desk, context| desk.set_groups(context, view.revision, groups));
     }
 
-    /// Takes a desk away, after it has answered all who wait.
+    /// Takes a queue set away, after it has answered all who wait.
     fn remove(&mut self, cx: &mut Context<'_>, partition: PartitionId) -> Option<Box<HostedDesk>> {
         let mut hosted = self.desks.remove(&partition)?;
         self.memory.starved.retain(|other| *other != cx.sender);
@@ -213,7 +213,7 @@ impl Guest for Queues {
         }
     }
 
-    /// The desk goes along, so that workers keep their locks. Callers cannot, so it first ends their writes.
+    /// The queue set goes along, so that workers keep their locks. Callers cannot, so it first ends their writes.
     fn depart(&mut self, cx: &mut Context<'_>, partition: PartitionId) -> Departure {
         if self.desks.get(&partition).is_some_and(|hosted| !hosted.desk.is_quiet()) {
             return Departure::NotYet;
@@ -229,7 +229,7 @@ impl Guest for Queues {
 }
 
 impl HostedDesk {
-    /// Gives the desk an input, and carries out what follows.
+    /// Gives the queue set an input, and carries out what follows.
     fn step(
         &mut self,
         cx: &mut Context<'_>,

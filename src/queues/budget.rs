@@ -62,24 +62,24 @@ impl Sub for QueueUsage {
     }
 }
 
-/// The core's memory, as one desk sees it.
+/// The core's memory, as one queue set sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct QueueBudget {
     /// The budget of all queues of the core.
     pub bytes_max: usize,
-    /// What the other desks hold.
+    /// What the other queue sets hold.
     pub others: QueueUsage,
-    /// Whether no other desk has waited longer for a read.
+    /// Whether no other queue set has waited longer for a read.
     pub has_turn: bool,
 }
 
 impl QueueBudget {
-    /// Returns the budget of a core's only desk.
+    /// Returns the budget of a core's only queue set.
     pub fn alone(bytes_max: usize) -> Self {
         Self { bytes_max, others: QueueUsage::default(), has_turn: true }
     }
 
-    /// Returns the grant of a queue that holds `own`, in a desk that holds `desk`.
+    /// Returns the grant of a queue that holds `own`, in a queue set that holds `desk`.
     pub(crate) fn grant(self, limits: &Limits, desk: QueueUsage, own: QueueUsage) -> MemoryGrant {
         let (all, sixteenth) = (self.others + desk, self.bytes_max / 16);
         let (others, reserve) = (all - own, sixteenth / all.queues.max(1));

@@ -28,7 +28,7 @@ struct TakeRequest {
 /// What a caller gets once a write is stored.
 enum Then {
     Reply(Reply),
-    /// Records, because a write that began after the call shows that this desk still reigned then.
+    /// Records, because a write that began after the call shows that this queue set was still the ledger's writer then.
     Take(TakeRequest),
 }
 
@@ -76,7 +76,7 @@ pub struct Desk<C> {
 }
 
 impl<C> Desk<C> {
-    /// Returns a desk that begins by claiming the ledger.
+    /// Returns a queue set that begins by claiming the ledger.
     pub fn new(node: NodeId, topic: Arc<str>, partition: PartitionId) -> Self {
         Self {
             at: (topic, partition),
@@ -193,7 +193,8 @@ impl<C> Desk<C> {
         self.starved.retain(|other| *other != number);
     }
 
-    /// Answers all callers, and gives up the answers to all operations. The desk can go on at another core after that.
+    /// Answers all callers, and gives up the answers to all operations. The queue set can go on at another
+    /// core after that.
     pub fn let_go(&mut self, now: Instant) {
         self.queues.values_mut().for_each(|queue| queue.let_go(now, &mut self.outputs));
         self.stirred.extend(self.queues.keys());
@@ -227,7 +228,7 @@ impl<C> Desk<C> {
         };
         let lease = self.journal.lease_left(cx.now);
         let from = if let Verb::TakeFrom(_, from) = verb { from } else { 0 };
-        // A worker that gets records stirs the queue then.
+        // A worker that gets records has the queue driven then.
         let is_served = matches!(verb, Verb::Take(want) | Verb::TakeFrom(want, _) if want.records > 0 && queue.can_deliver());
         self.stirred.extend((!is_served).then_some(number));
         let then = match verb {

@@ -1,4 +1,4 @@
-//! Decides what stays on a queue's shelf. A batch that goes leaves copies of the records that are needed soon.
+//! Decides what stays in a queue's cache. A batch that goes leaves copies of the records that are needed soon.
 
 use std::sync::Arc;
 
@@ -43,7 +43,8 @@ impl Eviction {
         }
     }
 
-    /// Makes the shelf fit: first without the batches that have nothing to deliver now, and then without those at the back.
+    /// Makes the cache fit: first without the batches that have nothing to deliver now, and then without those
+    /// at the back.
     pub fn fit(mut self, window: &mut Window, bytes_max: usize) {
         let is_idle = |batch: &&Arc<Batch>| {
             let sets = [&window.ready, &window.dying];

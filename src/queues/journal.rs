@@ -1,8 +1,8 @@
 //! Reads and writes the ledger of a partition: a log of the changes of its queues, with one writer at a time.
 //!
-//! A writer begins with a claim, and then reads what lies before it. The claim's offset names its *reign*, and a reader
-//! ignores entries of a reign behind a later claim. The log needs no knowledge of this: a writer whose entry gets another
-//! offset than it expects reads what lies between, and so finds out whether it still reigns.
+//! A writer begins with a claim, and then reads what lies before it. The claim's offset is its *writer epoch*, and a reader
+//! ignores entries of an epoch behind a later claim. The log needs no knowledge of this: a writer whose entry gets another
+//! offset than it expects reads what lies between, and so finds out whether it is still the writer.
 //!
 //! Pages keep the log from being trimmed, so each entry names the last snapshot, and a new writer reads only from there.
 
@@ -86,7 +86,7 @@ impl Write {
 
 #[derive(Default)]
 struct Replay {
-    /// The reign and number of the last valid entry. A repeated entry can arrive late.
+    /// The writer epoch and number of the last valid entry. A repeated entry can arrive late.
     last: (u64, u64),
     pieces: Option<Vec<u8>>,
     writer: Option<NodeId>,
@@ -140,7 +140,7 @@ pub(crate) enum Event {
     Loaded(BTreeMap<String, State>),
     /// The write is stored from here on, beginning with its pages.
     Stored(LedgerPosition),
-    /// All that is in memory is void. The journal claims the log again.
+    /// All that is in memory is void. The ledger writer claims the log again.
     Superseded,
 }
 

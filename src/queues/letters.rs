@@ -26,7 +26,7 @@ pub(crate) type Sender<'a> = (&'a str, &'a str, PartitionId);
 
 pub(crate) enum Need {
     Producer,
-    /// The record at this offset is not on the shelf.
+    /// The record at this offset is not in the cache.
     Record(u64),
     Send(PartitionId, Op),
 }

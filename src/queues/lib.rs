@@ -5,13 +5,13 @@
 //!
 //! | rule | how it is kept |
 //! |---|---|
-//! | A confirmed acceptance is final. | It is confirmed once it is in the ledger, a log with one writer at a time (`journal`). |
+//! | A confirmed acceptance is final. | It is confirmed once it is in the ledger, a log with one writer at a time (`ledger`). |
 //! | A deposed leader delivers nothing that its successor has finished. | It delivers only shortly after a write to the ledger, and a successor waits that long. |
 //! | A deposed leader does not take its shorter log for a loss of records. | A state names the highest leader epoch that has stored it. |
 //! | The limit of deliveries and the order by key survive elections. | A record returns, or lets its key go on, only after that was written (`window`). |
-//! | A dead letter is written once. | Its producer and sequence are in the ledger before it is sent (`letters`). |
+//! | A dead letter is written once. | Its producer and sequence are in the ledger before it is sent (`dead_letters`). |
 //! | Waiting records hold up no others. | They leave memory for sorted runs in the ledger, and have slots of their own to return to (`schedule`). |
-//! | Nothing below the log's start is delivered. | The start is looked up after a worker has asked, and before it gets records (`desk`). |
+//! | Nothing below the log's start is delivered. | The start is looked up after a worker has asked, and before it gets records (`queue_set`). |
 //!
 //! Locks are not stored. A new leader delivers again what was in flight.
 
@@ -55,7 +55,7 @@ const OPERATION_MAX: Duration = Duration::from_secs(5);
 /// The pause after an operation has failed.
 const BACKOFF: Duration = Duration::from_millis(25);
 
-/// What a desk needs to know of its surroundings.
+/// What a queue set needs to know of its node.
 #[derive(Clone, Copy, Debug)]
 pub struct Context {
     /// The monotonic time.
@@ -109,7 +109,7 @@ pub struct Terms {
 /// Where an operation runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Place {
-    /// The desk's own partition.
+    /// The queue set's own partition.
     Records,
     /// The leader of that partition's ledger.
     Ledger,
@@ -126,7 +126,7 @@ pub enum Output<C> {
     Run(u32, Place, Op),
     /// Gets a new producer id for [`Desk::on_producer`].
     NewProducer(u32),
-    /// Raises the cluster's feature level. It is repeated until the terms say [`Paging::Enabled`].
+    /// Raises the cluster's feature level. It is repeated until the spec says [`Paging::Enabled`].
     EnablePaging,
     /// Tells the operator these words about this group.
     Warn(String, String),

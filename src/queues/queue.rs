@@ -63,10 +63,10 @@ pub(crate) struct Queue<C> {
     /// An offset that was the start, and its timestamp. It saves reading a batch for each status.
     oldest: Option<(u64, i64)>,
     sweep_at: Option<Instant>,
-    /// Whether records were read since the shelf was last fitted to the grant, and when it is fitted again.
+    /// Whether records were read since the cache was last fitted to the grant, and when it is fitted again.
     has_read: bool,
     fit_at: Instant,
-    /// Whether the shelf was emptied for other queues. It is filled again only when a worker asks.
+    /// Whether the cache was emptied for other queues. It is filled again only when a worker asks.
     has_yielded: bool,
     /// Whether a read waits for memory.
     pub is_starved: bool,
@@ -75,7 +75,7 @@ pub(crate) struct Queue<C> {
     asks_from: Instant,
     /// What has expired lately, and until when that is shown.
     recent_expiry: (Expiry, Instant),
-    /// What the desk has counted for it.
+    /// What the queue set has counted for it.
     pub counted: QueueUsage,
 }
 
@@ -517,7 +517,7 @@ impl<C> Queue<C> {
         (self.terms.paging == Paging::Supported).then_some(self.asks_from)
     }
 
-    /// Keeps the shelf within the grant, which shrinks when other queues grow. Returns when to look again.
+    /// Keeps the cache within the grant, which shrinks when other queues grow. Returns when to look again.
     fn fit(&mut self, cx: Conditions) -> Option<Instant> {
         let has_read = std::mem::take(&mut self.has_read);
         if self.window.shelf.bytes() + self.reader.ahead_bytes() == 0 {

@@ -1,4 +1,4 @@
-//! Reads the partition for one group: new records at its tail, records that have left the shelf, and deferred ranges.
+//! Reads the partition for one group: new records at its tail, records that have left the cache, and deferred ranges.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -154,7 +154,7 @@ impl Reader {
     }
 
     fn wants_more(&self, cx: Conditions, window: &Window, terms: &Terms) -> bool {
-        // The size of the shelf would not do: it also has the batches of records that wait, until those are in the way.
+        // The size of the cache would not do: it also has the batches of records that wait, until those are in the way.
         let stock = window.ready.len().saturating_sub(window.recalled());
         let is_full = self.has_overflowed || stock * self.record_bytes >= cx.grant.record_bytes / 3;
         let is_stocked = is_full && self.current.is_none() && stock > 0;
@@ -438,7 +438,7 @@ fn scan(
 ) -> (u64, u64) {
     let limits = if after_ms.is_some() { AdmissionLimits::new } else { AdmissionLimits::of_tail };
     let (limits, settings) = (limits(cx, window, terms), &terms.settings);
-    // A record that holds back its key needs a place in the key's line. No range may cover such a record.
+    // A record that holds back its key needs a place in the key's order. No range may cover such a record.
     if after_ms.is_none() && (settings.is_ordered || !settings.is_timed) {
         range.horizon_ms = i64::MAX;
     }

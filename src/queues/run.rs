@@ -129,7 +129,7 @@ impl SortedRun {
 pub(crate) struct RunWriter {
     /// Its links count from the first page.
     run: SortedRun,
-    /// The pages that the journal has not taken yet.
+    /// The pages that the ledger writer has not taken yet.
     pub pages: Vec<Vec<u8>>,
 }
 

@@ -1,7 +1,7 @@
 //! The batches whose records are likely to be delivered soon, and the cutting of batches to the records that a worker
 //! has locked. Without that, a large batch would travel to each worker that has a part of it.
 //!
-//! A record whose batch is too large to keep, or which comes from a page, is on the shelf as a *copy*.
+//! A record whose batch is too large to keep, or which comes from a page, is in the cache as a *copy*.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -25,7 +25,7 @@ struct Lock {
 #[derive(Clone, Copy, Debug)]
 enum Then {
     Place(u64),
-    /// Takes this `(key, offset)` out of its line.
+    /// Takes this `(key, offset)` out of its key's order.
     Unblock(u64, u64),
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Window {
     /// `(due, offset)` of slots, and `(earliest, first offset)` of deferred ranges.
     resting: BTreeSet<(i64, u64)>,
     deferred: BTreeSet<(i64, u64)>,
-    /// Like `resting`, for the slots that may go to a run: they hold no key, and are not due soon.
+    /// Like `not_due`, for the slots that may go to a run: they hold no key, and are not due soon.
     parkable: BTreeSet<(i64, u64)>,
     /// The mean size of those lately.
     parkable_bytes: usize,
@@ -49,7 +49,7 @@ pub(crate) struct Window {
     parking: BTreeSet<u64>,
     /// Records whose time has come, and which must be read again one by one. The ready ones do not wait for that.
     unread: BTreeSet<u64>,
-    /// The resting and ready records that have come from runs.
+    /// The delayed and ready records that have come from runs.
     recalled: BTreeSet<u64>,
     /// `(key, offset)` of all ordered records. Those that are not the first of their key are blocked.
     lines: BTreeSet<(u64, u64)>,
@@ -245,7 +245,7 @@ impl Window {
         [&mut self.resting, &mut self.parkable].into_iter().filter_map(wake).min()
     }
 
-    /// Sets the first ready record aside if it has waited for a time, and is not on the shelf. Returns whether it has.
+    /// Sets the first ready record aside if it has waited for a time, and is not in the cache. Returns whether it has.
     pub fn pass_unread(&mut self) -> bool {
         let first = self.ready.first().copied().filter(|first| !self.shelf.has(*first));
         let Some(first) = first.filter(|first| self.state.slots()[first].due_ms > 0) else { return false };
@@ -304,7 +304,7 @@ impl Window {
         }
     }
 
-    /// Removes a record that is not held, ready or resting.
+    /// Removes a record that is not held, ready or delayed.
     pub fn finish(&mut self, offset: u64) {
         self.shelf.remove_copy(offset);
         self.remove_slot(offset);

@@ -1,4 +1,4 @@
-//! The calls to a desk, and its replies. Between nodes and from the command line, a call travels as the records of a
+//! The calls to a queue set, and its replies. Between nodes and from the command line, a call travels as the records of a
 //! Produce request, as one to a service does. New variants go to the end.
 
 use std::fmt;

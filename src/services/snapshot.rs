@@ -109,7 +109,7 @@ pub fn store(mut saved: Saved, written: &mut dyn Read, shelf: &mut dyn Shelf) ->
     Ok(saved)
 }
 
-/// The order to load a snapshot.
+/// A request to load a snapshot.
 pub struct Load {
     pub(crate) program: Arc<Program>,
     /// The log has no entries before this offset.

@@ -1,7 +1,7 @@
 //! What the controller does for the whole cluster: retention, manifests, and the deletion of garbage.
 //!
 //! Retention reads only committed histories, so a failed upload or a change of leader cannot count anything twice. A
-//! keeper that has not heard of its successor does no harm: its trims are refused, and garbage stays garbage.
+//! controller that has not heard of its successor does no harm: its trims are refused, and garbage stays garbage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

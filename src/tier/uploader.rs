@@ -1,6 +1,6 @@
 //! Uploads the stable records of the partitions that this node leads.
 //!
-//! An object holds partitions of one topic only, so that its records expire together and go with their topic. A *lane*
+//! An object holds partitions of one topic only, so that its records expire together and go with their topic. A *job*
 //! uploads one object, or several in a row for a busy partition.
 
 use std::cell::RefCell;
@@ -47,7 +47,7 @@ struct Lanes {
     resting: BTreeMap<PartitionId, Instant>,
     objects: usize,
     small_from: Instant,
-    /// No lane begins before this time after a fault, and then only one.
+    /// No job begins before this time after a fault, and then only one.
     paused_until: Option<Instant>,
 }
 

@@ -83,7 +83,7 @@ pub(super) struct Lane {
     /// Whether a timer is set to call [`Self::on_linger_alarm`].
     has_alarm: bool,
     gathering: Gathering,
-    /// Whether a timer is set for the end of the gathering.
+    /// Whether a timer is set for the end of the coalescing window.
     pub has_gathering_alarm: bool,
     identity: Option<Identity>,
     sequence: u32,

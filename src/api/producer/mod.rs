@@ -231,7 +231,7 @@ impl Producer {
         });
         Pending::new(async move {
             for delivery in last {
-                // Its error is the lane's, too, which may have had another one before.
+                // Its error is the send queue's, too, which may have had another one before.
                 let _ = delivery.await;
             }
             let error = shared.with(|core| {
@@ -269,7 +269,7 @@ struct Shared {
 struct Core {
     terms: Terms,
     lanes: Vec<Lane>,
-    /// The revision of the metadata from which `bytes_max` and the number of lanes were taken.
+    /// The revision of the metadata from which `bytes_max` and the number of send queues were taken.
     revision: Revision,
     /// The topic's `max.message.bytes`.
     bytes_max: usize,
@@ -405,7 +405,7 @@ impl Shared {
         });
     }
 
-    /// Whether the lane's next batch waits for further records. It is then sent when it is polled, or by a timer.
+    /// Whether the send queue's next batch waits for further records. It is then sent when it is polled, or by a timer.
     fn holds(&self, lane: &mut Lane, index: usize, now: Instant) -> bool {
         let Some((until, interest)) = lane.gathers(now) else { return false };
         let resume = |is_alarm: bool| {

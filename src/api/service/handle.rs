@@ -1,6 +1,6 @@
 //! Calls a service from any thread.
 //!
-//! Each partition has a lane for each kind of request, under a lock of its own. A shard never waits for that lock: it
+//! Each partition has a queue for each kind of request, under a lock of its own. A shard never waits for that lock: it
 //! queues its response, and whoever holds the lock looks at the queue after letting go.
 
 #![expect(clippy::disallowed_types, reason = "driver: calling threads share the lanes")]
@@ -39,11 +39,11 @@ use crate::handle::{Error, ErrorKind, Result, block_on_for, sleep_on, wait_on};
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// How many bytes may wait for one partition.
 const WAITING_BYTES_MAX: usize = 16 << 20;
-/// How often a lane that waits looks whether its partition has another leader.
+/// How often a queue that waits looks whether its partition has another leader.
 const LOOK_EVERY: Duration = Duration::from_millis(25);
 const SUSPICIOUS: Duration = Duration::from_millis(250);
 const MODES: [Mode; 3] = [Mode::Calls, Mode::Queries, Mode::Stale];
-/// A token has the lane's index in its high bits, and the caller's own token below.
+/// A token has the queue's index in its high bits, and the caller's own token below.
 const LANE_SHIFT: u32 = 44;
 
 thread_local!(pub(super) static BUFFER: RefCell<AlignedVec> = RefCell::default());
@@ -275,7 +275,7 @@ pub(super) struct Lanes {
 
 struct Lane {
     state: Mutex<State>,
-    /// `None` only asks for a look at the lane.
+    /// `None` only asks for a look at the queue.
     responses: SegQueue<Option<(u64, Answer)>>,
 }
 
@@ -289,7 +289,7 @@ struct State {
     gathering: Gathering,
 }
 
-/// Takes the responses, without keeping the lanes alive.
+/// Takes the responses, without keeping the queues alive.
 struct Post(Weak<Lanes>);
 
 impl Answers for Post {
@@ -301,7 +301,7 @@ impl Answers for Post {
     }
 
     fn on_end(&self) {
-        // Each lane that waits has an alarm, and sees this then.
+        // Each queue that waits has a timer, and sees this then.
         self.0.upgrade().into_iter().for_each(|lanes| lanes.has_ended.store(true, Ordering::SeqCst));
     }
 }
@@ -400,7 +400,7 @@ impl Lanes {
         pushed.ok_or_else(|| self.error(partition, ErrorKind::Overloaded, why))
     }
 
-    /// Returns the lane's last calls that are under way. Their end resumes the partition's queries.
+    /// Returns the queue's last calls that are under way. Their end resumes the partition's queries.
     fn follow_calls(&self, index: usize) -> Option<Arc<Ticket>> {
         let state = self.lanes[index].state.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = state.caller.newest_group().cloned();
@@ -410,7 +410,7 @@ impl Lanes {
         calls
     }
 
-    /// Handles the lane's responses, unless another thread has the lock and will.
+    /// Handles the queue's responses, unless another thread has the lock and will.
     fn catch_up(&self, index: usize) {
         let lane = &self.lanes[index];
         fence(Ordering::SeqCst);
@@ -533,7 +533,7 @@ impl Lanes {
         })
     }
 
-    /// Goes on with a lane, for the alarm that was `due` or for a caller that waits.
+    /// Goes on with a queue, for the timer that was `due` or for a caller that waits.
     fn resume(&self, index: usize, due: Option<Instant>) {
         let mut state = self.lanes[index].state.lock().unwrap_or_else(PoisonError::into_inner);
         state.alarm.take_if(|alarm| Some(*alarm) == due);

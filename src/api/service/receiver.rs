@@ -163,7 +163,7 @@ impl ReceiverChannel {
         if let Some(mut table) = self.table()
             && table.senders.remove(&slot).is_some()
         {
-            // The poller keeps the lanes alive, and hears of a failure.
+            // The poller keeps the queues alive, and hears of a failure.
             drop(self.lanes.change_address(AddressChange::Close(self.address(slot))));
         }
     }
@@ -216,7 +216,7 @@ impl ChannelPoller {
     async fn poll_from(&self, opened_at: u64) -> Error {
         let (channel, lanes) = (&self.channel, &self.channel.lanes);
         let (sender, mut answers) = mpsc::unbounded_channel();
-        // A poll would hold up the calls on their line.
+        // A poll would hold up the calls on their connection.
         let open = |topic: &Arc<_>| Roads::new(topic, &lanes.site, Arc::new(PollAnswers(sender.clone())));
         let Some(roads) = lanes.site.image().topic(&lanes.name).map(open) else {
             return super::deleted(&lanes.name);

@@ -1,4 +1,4 @@
-//! One desk, whose operations succeed at once.
+//! One queue set, whose operations succeed at once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -132,7 +132,7 @@ impl Rig {
         rig
     }
 
-    /// Replaces the desk with that of another node, which leads in this epoch.
+    /// Replaces the queue set with that of another node, which leads in this epoch.
     pub fn elect(&mut self, leader_epoch: u32) {
         self.desk =
             Desk::new(NodeId(leader_epoch), "t".into(), PartitionId::default()).with_limits(self.limits);

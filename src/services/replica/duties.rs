@@ -1,7 +1,7 @@
 //! What a replica begins by itself: the leader fires timers, ships output, asks for snapshots, trims the logs and raises
 //! the version. A follower reports its snapshots.
 //!
-//! The state says what is due, and only an applied entry ends a duty. So a new leader finds its predecessor's work, and
+//! The state says what is due, and only an applied entry ends such work. So a new leader finds its predecessor's work, and
 //! any attempt may be repeated.
 
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl<C> Replica<C> {
         while let Some((caller, response)) = self.polls.responses.pop() {
             self.respond(caller, &response);
         }
-        // A duty that has failed and is not begun again has become needless.
+        // Work that has failed and is not begun again has become needless.
         if !self.obstacles.is_empty() {
             self.obstacles.retain(|duty, _| duty.as_ref().is_none_or(|duty| self.duties.contains_key(duty)));
         }

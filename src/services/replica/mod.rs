@@ -1,7 +1,8 @@
 //! One replica of one partition of a service. It runs on the core that owns the partition's log.
 //!
 //! Every replica applies what is committed (`following`). The leader also turns requests into entries (`requests`), and
-//! logs what time and other logs bring about (`duties`). After any input, call [`Replica::drive`] and take the outputs.
+//! logs what time and other logs bring about (`background`). After any input, call [`Replica::drive`] and take
+//! the outputs.
 
 mod clock;
 mod duties;
@@ -31,7 +32,7 @@ use crate::wire::{Entry, Head, RefusedShipment, Response, Saved, Stage, Status, 
 /// How long an operation on a log may wait for its replicas.
 const OPERATION_MAX: Duration = Duration::from_secs(10);
 
-/// What a replica needs to know of its surroundings.
+/// What a replica needs to know of its node.
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
     /// The monotonic time.
@@ -166,7 +167,7 @@ enum Duty {
     HandOver,
 }
 
-/// A duty is not begun again before `until`, unless the log is applied beyond `past`.
+/// Background work is not begun again before `until`, unless the log is applied beyond `past`.
 #[derive(Debug)]
 struct Busy {
     until: Instant,
@@ -195,9 +196,9 @@ enum Task<C> {
     Barrier(Vec<(C, QueryGroup)>),
     /// The caller only waits for the commit.
     Commit(C),
-    /// The entry that ends a duty is being appended.
+    /// The entry that ends background work is being appended.
     Logged(Duty),
-    /// A step of a duty. The entry is appended once all steps of the attempt have succeeded.
+    /// A step of background work. The entry is appended once all steps of the attempt have succeeded.
     Step(Duty, Place, Option<Entry>),
 }
 
@@ -224,7 +225,7 @@ pub struct Replica<C> {
     trimmed_below: u64,
     /// The first proof that the service is not deterministic.
     difference: Option<String>,
-    /// Why the last attempt of a duty has failed, or without one, why the state cannot be built.
+    /// Why the last attempt at each kind of work has failed, or under `None`, why the state cannot be built.
     obstacles: BTreeMap<Option<Duty>, String>,
     /// Each caller with the ticket of its append.
     waiters: BTreeMap<Awaited, (C, u32)>,

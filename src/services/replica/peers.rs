@@ -1,4 +1,4 @@
-//! The duties for which a leader asks other replicas how they are: choosing a version, and passing the lead on.
+//! The background work for which a leader asks other replicas how they are: choosing a version, and passing the lead on.
 
 use std::time::Duration;
 

@@ -49,7 +49,7 @@ struct Lane {
 #[non_exhaustive]
 pub struct Simulation<S> {
     world: World,
-    /// For each partition the lane of its calls, and then that of its queries.
+    /// For each partition the queue of its calls, and then that of its queries.
     lanes: Vec<Lane>,
     /// The group of each call, and its position there.
     calls: Vec<(usize, usize)>,

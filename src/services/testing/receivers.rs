@@ -14,7 +14,7 @@ use crate::pushes::{Address, AddressChange};
 use crate::service::{Pushing, Service};
 use crate::wire::{PushPoll, Request, Response};
 
-/// Stands for a lane in the responses to polls. Their tokens have the receiver's index above the poll's number.
+/// Stands for a queue in the responses to polls. Their tokens have the receiver's index above the poll's number.
 pub(super) const POLLS: usize = usize::MAX;
 const REPEAT_AFTER: Duration = Duration::from_millis(250);
 

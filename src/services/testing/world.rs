@@ -23,7 +23,7 @@ use crate::wire::{Request, Response, Saved, Stage};
 pub(super) const NODES: usize = 3;
 const EPOCH_MS: i64 = 1_800_000_000_000;
 
-/// One life of a replica.
+/// One incarnation of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ReplicaLife {
     node: usize,
@@ -34,7 +34,7 @@ pub(super) struct ReplicaLife {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Return {
     Nobody,
-    /// The client's lane and token.
+    /// The client's queue and token.
     Client(usize, u64),
     Replica(ReplicaLife, u32),
 }

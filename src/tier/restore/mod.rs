@@ -250,7 +250,7 @@ impl<W: World> Tier<W> {
         for TopicRestore { name, shelf, .. } in
             plan.topics.iter().filter(|topic| self.world.image().topic(&topic.name).is_none())
         {
-            // An earlier attempt may have chosen other objects. Another folder empties its shelf.
+            // An earlier attempt may have chosen other objects. Another folder empties the topic's histories.
             if self.world.image().tiers.awaited.contains_key(name) {
                 let (name, folder, (spans, worn)) = (name.clone(), Folder::default(), Default::default());
                 self.world.propose(Change::Await { name, folder, epoch: shelf.epoch, spans, worn }).await?;

@@ -21,7 +21,7 @@ pub struct Bucket {
     pub decided: BTreeMap<Garbage, i64>,
     /// What the test has removed or damaged.
     pub lost: BTreeSet<String>,
-    /// What another cluster needs, or an earlier life of this one.
+    /// What another cluster needs, or an earlier incarnation of this one.
     pub protected: BTreeSet<String>,
     /// What was there at a restore, which leaves it alone.
     pub inherited: BTreeSet<String>,

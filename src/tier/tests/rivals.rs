@@ -1,4 +1,4 @@
-//! Scenarios in which two clusters, or two lives of one, meet in a bucket.
+//! Scenarios in which two clusters, or two incarnations of one, meet in a bucket.
 
 use highwater_metadata::command::Command;
 
