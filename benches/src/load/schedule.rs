@@ -11,7 +11,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Creates the send schedule of one worker thread. The worker gets the fraction `share / lanes` of the total rate.
+    /// Creates the send schedule of one worker thread. The worker gets the fraction `share / conns` of the total rate.
     /// - `rate`: requests per second of all workers together.
     /// - `share`: number of this worker's connections.
     /// - `lanes`: number of connections of all workers together.

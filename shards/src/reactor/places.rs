@@ -62,7 +62,7 @@ impl Places {
         Self { max: shares.clients, limit, taken: AtomicUsize::new(0), is_told: AtomicBool::new(false) }
     }
 
-    /// Returns a permit for a file beyond its shard's share, as long as half of the places stay free for clients.
+    /// Returns a permit for a file beyond its shard's share, as long as half of the permits stay free for clients.
     pub fn lend(self: &Arc<Self>) -> Option<Place> {
         let lent =
             self.taken.fetch_update(Relaxed, Relaxed, |taken| (taken < self.max / 2).then_some(taken + 1));

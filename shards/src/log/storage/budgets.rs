@@ -11,7 +11,7 @@ use super::StorageConfig;
 use crate::time::Instant;
 
 /// Holds several shards to one rate. Each reserves the time that its work takes at that rate, behind all earlier
-/// reservations, and rests until its own has ended.
+/// reservations, and pauses until its own has ended.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pacer(Arc<AtomicU64>);
 

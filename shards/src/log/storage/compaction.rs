@@ -40,8 +40,8 @@ const BURST_PER_SECOND: u64 = 10;
 const AGAIN_MS: i64 = 10_000;
 /// Delay before retrying a compaction after a disk error.
 const RETRY_MS: i64 = 60_000;
-/// After a compaction, a log rests for one second per this many generations. A log that is compacted every second would
-/// otherwise reach the last generation in twelve days, and never be compacted again. With the rests it takes 15 years.
+/// After a compaction, a log pauses for one second per this many generations. A log compacted every second would
+/// otherwise reach the last generation in twelve days, and never be compacted again. With pauses it takes 15 years.
 const GENERATIONS_PER_REST_SECOND: u32 = 1_000;
 /// Maximum number of logs that are examined for compaction in one event loop iteration.
 const LOOKS_PER_TURN: usize = 256;
@@ -93,7 +93,7 @@ struct Bandwidth {
     per_second: u64,
     tokens: u64,
     refilled: Instant,
-    /// Holds all shards of the node to the rate, and the end of this shard's rest.
+    /// Holds all shards of the node to the rate, and the end of this shard's pause.
     shared: Option<(Pacer, Instant)>,
 }
 

@@ -94,7 +94,7 @@ pub(super) struct Log {
     /// The log's sort key in the scheduling sets `Storage::waiting` and `Storage::busy`, or `None` if it is in neither.
     /// The key is the position of the oldest journal entry that the segments still lack.
     pub key: Option<Lsn>,
-    /// Whether the log is queued to have its journal entries applied to its segments. The queue is `Storage::ripe`.
+    /// Whether the log is queued to have its journal entries applied to its segments. The queue is in `Moves`.
     pub is_ripe: bool,
     /// When retention next checks the log, in ms since the epoch. Normally this is when the first segment expires.
     /// `Storage::expiries` holds the same value.

@@ -30,7 +30,7 @@ const SLICES_MAX: u64 = 1024;
 const SLICE_MS_MIN: u64 = 1000;
 /// The lowest rate of a round, in bytes per second.
 const RATE_MIN: u64 = 1024 * 1024;
-/// How long a round rests when the disk has no slack.
+/// How long a round pauses when the disk has no slack.
 const REST: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
@@ -202,7 +202,7 @@ impl Storage {
                 bytes += segment.bytes;
             }
         }
-        // At twice the rate that fills the slice, rests do not put the round behind.
+        // At twice the rate that fills the slice, pauses do not put the round behind.
         self.scrubber.routine = (checks, (bytes.saturating_mul(2000) / slice_ms).max(RATE_MIN));
     }
 

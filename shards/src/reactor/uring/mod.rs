@@ -4,13 +4,13 @@
 //! - `thread` sets a shard up and runs the event loop, which is in `driver`.
 //! - `ring` submits operations to the kernel and reaps their completions, through io_uring or epoll.
 //! - `accept`, `links`, `conn`, `tls` and `send` handle connections to clients and to shards of other nodes.
-//! - `intake` bounds the memory of large requests.
+//! - `receive_budget` bounds the memory of large requests.
 //! - `files` does the I/O on journal files and segments.
-//! - `post` passes messages between cores.
+//! - `mail_router` passes messages between cores.
 //! - `spin` decides when to spin before sleeping.
 //! - `buffers` holds memory shared with the kernel.
 //! - `guarded` catches the panics of the state machine.
-//! - `guest` runs the same event loop on the thread of an async executor.
+//! - `executor_shard` runs the same event loop on the thread of an async executor.
 //!
 //! Sockets and files are not registered with the ring (as fixed files). The gain would be small, because a multishot
 //! operation looks up its socket only once. Also, `getpeername` needs an ordinary descriptor.

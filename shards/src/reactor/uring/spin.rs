@@ -6,9 +6,9 @@
 //!
 //! With [`Spin::Auto`], a core spins only while that pays off:
 //! - It gains a credit for each park that is shorter than the budget, and loses one for each longer park.
-//! - It spins once its credits reach a threshold, the *price*.
-//! - A spin that finds nothing resets the credits to zero and doubles the price. A spin that finds work lowers the
-//!   price by a quarter.
+//! - It spins once its credits reach a threshold.
+//! - A spin that finds nothing resets the credits to zero and doubles the threshold. A spin that finds work lowers the
+//!   threshold by a quarter.
 //!
 //! Under these rules, an idle shard never spins, and a shard that becomes idle stops spinning after one unsuccessful
 //! spin. A shard that shares its core with client processes almost never spins: the clients cannot run during a spin,
@@ -49,7 +49,7 @@ pub(super) struct Spinner {
     /// Whether the process has more cores than shards. If not, `Spin::Auto` never spins.
     spare_core: bool,
     /// A score that predicts whether busy-polling would find work. Each sleep shorter than the polling time adds 1, and
-    /// each longer sleep subtracts 1. Polling starts when the score reaches the `price` field.
+    /// each longer sleep subtracts 1. Polling starts when the score reaches the threshold.
     credit: u16,
     /// How many short sleeps, net of long ones, make `Spin::Auto` start busy-polling. The number rises after a poll
     /// that finds no work, and falls after a poll that finds work.

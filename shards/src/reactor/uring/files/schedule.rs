@@ -1,6 +1,6 @@
 //! The disk scheduler: keeps the queue of a device in the process, where its order can still be chosen.
 //!
-//! While no shard on the device is *hurried* by small durable appends, every operation starts at once. Otherwise all
+//! While no shard on the device has *urgent* (small, durable) appends, every operation starts at once. Otherwise all
 //! shards together have one *window* of reads and one of writes in flight. The window is what the disk does within a
 //! target time. It shrinks and grows with the measured times, unless it is configured.
 //!
@@ -28,7 +28,7 @@ const TARGET_MIN: Duration = Duration::from_millis(1);
 const RETRY: Duration = Duration::from_millis(5);
 /// A shard that has not looked for this long is busy or paused, and is passed over.
 const ABSENT: Duration = Duration::from_millis(20);
-/// A shard tells the others how long it is hurried only in steps of this size, because they all read that figure.
+/// A shard tells the others how long it is urgent only in steps of this size, because they all read that figure.
 const HURRY_STEP: Duration = Duration::from_millis(100);
 
 /// Who waits for an operation, from the most urgent to the least. Small reads and writes come before them all.
@@ -72,7 +72,7 @@ pub(crate) struct Device {
 #[repr(align(64))]
 struct Member {
     hurried_until: AtomicU64,
-    /// The earliest deadline in each lane, or `u64::MAX`, and when the shard last looked at its queues.
+    /// The earliest deadline in each direction, or `u64::MAX`, and when the shard last looked at its queues.
     deadlines: [AtomicU64; 2],
     looked: AtomicU64,
 }
@@ -136,7 +136,7 @@ pub(super) struct Scheduler {
     is_window_fixed: bool,
     /// About the time of the fastest recent small durable write.
     fastest: Duration,
-    /// The shards that are next in a lane in which there may be room now. The driver wakes them.
+    /// The shards that are next in a direction in which there may be room now. The driver wakes them.
     pub to_wake: Vec<usize>,
 }
 
@@ -224,7 +224,7 @@ impl Scheduler {
         Grant { bytes, lane, timed: None }
     }
 
-    /// Returns an operation that may go on now. It has no grant if the device is no longer hurried.
+    /// Returns an operation that may go on now. It has no grant if no shard on the device is urgent any more.
     pub fn pop(&mut self, now: Instant) -> Option<(u32, Option<Grant>)> {
         if self.queued == 0 {
             return None;
