@@ -300,7 +300,7 @@ impl Storage {
     }
 
     fn add(&mut self, log: Log) -> Slot {
-        let slot = Slot(u32::try_from(self.logs.len()).expect("fewer than 2^32 logs in one life"));
+        let slot = Slot(u32::try_from(self.logs.len()).expect("fewer than 2^32 logs in one run"));
         self.by_id.insert(log.partition, slot);
         self.logs.push(Some(Box::new(log)));
         slot

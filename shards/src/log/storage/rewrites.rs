@@ -256,7 +256,7 @@ impl Storage {
         rewriting.waits = Waits::No;
         if let Err(error) = rewriting.job.on_disk(event) {
             let SegmentName { partition, .. } = rewriting.job.name;
-            tracing::error!(%partition, %error, "a segment could not be written anew; trying again later");
+            tracing::error!(%partition, %error, "a segment could not be rewritten; trying again later");
             self.cancel_rewrite();
         }
     }

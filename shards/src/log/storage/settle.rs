@@ -500,7 +500,7 @@ impl Storage {
     }
 
     pub(super) fn on_amended(&mut self, slot: Slot, file: FileName, result: Result<(), DiskError>) {
-        let Work::Amend(amend) = self.work_mut(slot) else { unreachable!("it belongs to an amendment") };
+        let Work::Amend(amend) = self.work_mut(slot) else { unreachable!("it belongs to a file change") };
         amend.under_way -= 1;
         if let Err(error) = result {
             amend.failed = Some((file, error));
