@@ -98,7 +98,7 @@ impl NodesArgs {
     fn run(&self, order: &Order, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
         let answers = match self.node.map(NodeId) {
             Some(node) => {
-                // A node that is in no cluster yet knows no ids, and still takes orders.
+                // A node that is in no cluster yet knows no ids, and still takes commands.
                 let nodes = summary(&self.admin)?.nodes;
                 if !nodes.is_empty() && !nodes.contains_key(&node) {
                     return Err(not_a_member(node));

@@ -1,8 +1,8 @@
-//! Defines orders and their responses. An order is an operator's request to a node's process, such as reload or
-//! restart. The `supervisor` module executes orders.
+//! Defines an operator's commands to a node's process, such as reload or restart, and their responses. The
+//! `supervisor` module executes them.
 //!
-//! The CLI sends an order to any node's admin port. That node forwards it to the target node over the cluster port.
-//! Orders are JSON, so that later releases can extend them.
+//! The CLI sends a command to any node's admin port. That node forwards it to the target node over the cluster port.
+//! Commands are JSON, so that later releases can extend them.
 
 use std::collections::BTreeMap;
 

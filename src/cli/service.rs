@@ -1,4 +1,4 @@
-//! `highwater service`: shows the replicated services of embedding programs, and gives them an operator's orders.
+//! `highwater service`: shows the replicated services of embedding programs, and sends them an operator's requests.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -206,7 +206,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Returns the offset behind the order's entry, once that is committed.
+    /// Returns the offset behind the request's entry, once that is committed.
     fn order(
         &mut self,
         topic: &MetadataResponseTopic,

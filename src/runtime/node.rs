@@ -78,7 +78,7 @@ pub enum Command {
         /// Signals that the new rate limit has been queued for the shards.
         reply: oneshot::Sender<()>,
     },
-    /// Passes an operator's orders about damage to every shard.
+    /// Passes an operator's repair commands to every shard.
     #[doc(hidden)]
     Repair {
         /// What the shards are to do.

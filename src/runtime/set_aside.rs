@@ -1,5 +1,5 @@
-//! The folders `partitions/*.set-aside` of a cluster, as the admin port reports them, and the orders for their files. They
-//! hold committed records that no log has. The admin page and the commands share these types. This code does no I/O.
+//! The folders `partitions/*.set-aside` of a cluster, as the admin port reports them, and the requests for their files.
+//! They hold committed records that no log has. The admin page and the commands share these types. This code does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +59,7 @@ pub struct Stored {
     pub modified_ns: i64,
 }
 
-/// An order for the files of one folder. Nodes send it to each other, so new variants come last.
+/// A request for the files of one folder. Nodes send it to each other, so new variants come last.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum FileOrder {

@@ -45,7 +45,7 @@ pub(super) fn restore(args: &BucketArgs, out: &mut dyn Write) -> Result<(), Fail
             ("read_only", json!(args.read_only)),
             ("until_ms", json!(until_ms)),
         ];
-        // An older node refuses the orders that it does not know.
+        // An older node refuses the options that it does not know.
         let given = orders.into_iter().filter(|(_, value)| !value.is_null() && *value != false);
         let (mut answer, mut line) = (post("/bucket/restore?background", &given.collect())?, Progress::new());
         while let Ok(progress) = answer.read::<RestoreProgress>() {

@@ -157,7 +157,7 @@ impl AcceptLossArgs {
         }
     }
 
-    /// Sends the order to each partition's elected leader, and again if the lead passes to a better log. Returns the
+    /// Sends the request to each partition's elected leader, and again if the lead passes to a better log. Returns the
     /// replicas of these partitions that are still damaged in the end.
     fn give_up(&self, node: &mut dyn Admin, losses: &[Finding]) -> Result<Survey, Failure> {
         let (mut progress, mut stall) = (Progress::new(), Stall::new(self.admin.timeout()));

@@ -37,7 +37,7 @@ impl Admin for Script {
     }
 }
 
-/// Returns the command's result, its output, and the orders that it gave.
+/// Returns the command's result, its output, and the requests that it sent.
 fn run(line: &str, surveys: &[Survey]) -> (Result<(), Failure>, String, Vec<Value>) {
     let mut node = Script { surveys: surveys.iter().cloned().collect(), orders: Vec::new() };
     let mut out = Vec::new();
@@ -106,7 +106,7 @@ fn a_loss_that_a_dead_node_may_prevent_needs_force() {
     let waiting = survey([damaged(Waiting), whole(), Err(Silence::Down)]);
     let (result, _, orders) = run("partition accept-loss --all --yes", std::slice::from_ref(&waiting));
     assert!(result.unwrap_err().message.contains("start node 3") && orders.is_empty());
-    // The order is given, and the scripted node does not act on it.
+    // The request is sent, and the scripted node does not act on it.
     let (result, _, orders) = run("partition accept-loss --all --yes --force", &[waiting]);
     assert!(result.unwrap_err().message.starts_with("not finished"));
     assert_eq!(orders, [json!([{"topic": "--all", "partition": 0, "node": 1}])]);

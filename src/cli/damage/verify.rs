@@ -40,7 +40,7 @@ pub struct VerifyArgs {
 
 /// The check of one node.
 struct Check {
-    /// The node's figures before it got the order.
+    /// The node's figures before it got the request.
     before: Counts,
     is_done: bool,
 }
@@ -90,7 +90,7 @@ impl VerifyArgs {
         let due: Vec<NodeId> = before.nodes.keys().copied().filter(|id| !checks.contains_key(id)).collect();
         let survey = match due.is_empty() {
             true => before.clone(),
-            // A shard reports only after it has taken the order, so `checks_left` is never the 0 from before it.
+            // A shard reports only after it has taken the request, so `checks_left` is never the 0 from before it.
             false => self.chosen(node.post("/logs/verify", &json!({ "nodes": due }))?.read()?)?,
         };
         for (id, now) in &survey.nodes {

@@ -208,7 +208,7 @@ impl<N: Network> Asker<N> {
             self.gate.open_above(Some(floor));
             sleep(self.pause).await;
             let asked = began.elapsed();
-            // A later answer may only lower the floor: this member has acknowledged nothing more in an earlier life.
+            // A later answer may only lower the floor: this member has acknowledged nothing more before it restarted.
             if let Some(position) = self.ask(node).await.filter(|it| it.last_log < Some(floor)) {
                 start.handle_answer(asked, node, position);
             }

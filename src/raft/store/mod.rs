@@ -230,7 +230,7 @@ impl<M: StateMachine> Store<M> {
     pub fn shutdown(self) -> Pending<()> {
         let Self { orders, mut progress, .. } = self;
         Pending::begun(async move {
-            // A member that has ended takes no orders.
+            // A member that has ended takes no requests.
             let _ = orders.send(Order::Stop).await;
             while progress.changed().await.is_ok() {}
             progress.borrow().failure.clone().map_or(Ok(()), Err)

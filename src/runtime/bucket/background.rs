@@ -32,7 +32,7 @@ pub(super) struct BackgroundRestore {
 pub(super) type BackgroundRestores = VecDeque<BackgroundRestore>;
 
 impl Bucket {
-    /// Returns the id of a restore with these orders, which begins unless it is running.
+    /// Returns the id of a restore with these options, which begins unless it is running.
     pub fn begin_restore(&self, orders: Orders) -> Result<String, String> {
         if let Some(same) =
             self.restores.borrow().iter().find(|of| of.result.is_none() && of.orders == orders)

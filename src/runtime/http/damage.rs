@@ -1,4 +1,4 @@
-//! The routes for damage and its repair. Each answers with a [`Survey`] of all nodes, which is taken after the order.
+//! The routes for damage and its repair. Each answers with a [`Survey`] of all nodes, taken after the command.
 //!
 //! | route | body | effect |
 //! |---|---|---|

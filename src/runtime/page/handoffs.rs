@@ -1,4 +1,4 @@
-//! Asks nodes where their replicas run, and passes on an operator's orders to move replicas between cores.
+//! Asks nodes where their replicas run, and passes on an operator's requests to move replicas between cores.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

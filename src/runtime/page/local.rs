@@ -210,7 +210,7 @@ impl Local {
         if self.command(|reply| Command::Repair { directives, reply }).await != Some(true) {
             return Err(Silence::NotReady);
         }
-        // A shard gets this request through the same queue as the order, and so after it.
+        // A shard gets this request through the same queue as the repair command, and so after it.
         let snapshot = self.command(|reply| Command::Snapshot { reply }).await.ok_or(Silence::NotReady)?;
         let shards = snapshot.shards.into_iter().map(|(_, stats)| Some(stats?.repair));
         Ok(Report {

@@ -32,7 +32,7 @@ pub enum Query {
     Files,
     /// Requests a `Result<Report, Silence>` of the node's damage, from the sample that all viewers share.
     Damage,
-    /// Requests the same from the shards themselves, after they have taken the order, if there is one.
+    /// Requests the same from the shards themselves, after they have taken the command, if there is one.
     Repair(Option<RepairOrder>),
     /// Requests each shard's recent turns, counted as in `Observation::turns`.
     Turns,
@@ -50,7 +50,7 @@ pub enum Query {
     Bucket,
     /// Requests a `Result<Listing, Silence>` of the node's set-aside folders.
     SetAside { is_for_page: bool },
-    /// Gives an order for the set-aside folder of a partition. The answer is a `Result<String, String>` with JSON.
+    /// Runs a request on the set-aside folder of a partition. The answer is a `Result<String, String>` with JSON.
     SetAsideFiles(PartitionId, FileOrder),
     /// Requests the node's `IoStatus`.
     Io,

@@ -1,4 +1,4 @@
-//! Asks all nodes what they know of damage, and passes an operator's orders to check or give up records on to them.
+//! Asks all nodes what they know of damage, and passes an operator's commands to check or give up records on to them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::runtime::damage::{Silence, Survey};
 use crate::runtime::set_aside::Inventory;
 
 impl Page {
-    /// Gives each node its order, if it has one, and returns what all nodes know afterwards.
+    /// Sends each node its command, if it has one, and returns what all nodes know afterwards.
     pub async fn survey(&self, image: Arc<Image>, mut orders: BTreeMap<NodeId, RepairOrder>) -> Survey {
         let running = image.nodes.values().filter(|node| !node.fenced);
         let queries = running.map(|node| (node.id, Query::Repair(orders.remove(&node.id)))).collect();

@@ -35,7 +35,7 @@ impl Page {
         off_core(move || Inventory::of(&image, answers.reports(&image))).await
     }
 
-    /// Gives a node an order for one of its folders, and returns the answer as JSON.
+    /// Sends a node a request for one of its folders, and returns the answer as JSON.
     pub async fn order_files(
         &self,
         node: NodeId,
