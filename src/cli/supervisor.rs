@@ -81,7 +81,7 @@ impl<'a> Supervisor<'a> {
                     let order = serde_json::from_slice(&given.body);
                     let answer = match &order {
                         Ok(order) => self.carry_out(order).await,
-                        Err(error) => Err(format!("its release does not know this order: {error}")),
+                        Err(error) => Err(format!("its release does not know this command: {error}")),
                     };
                     let _ = given.reply.send(Ok(json!(answer).to_string().into()));
                     if matches!((order, answer), (Ok(Order::Restart), Ok(_))) {

@@ -224,7 +224,7 @@ impl Remedy {
             }
             NodeError::Raft(RaftError::Fatal(_)) | NodeError::Store(StoreError::Damaged { .. }) => {
                 tracing::error!(
-                    "start the node again: it checks its metadata, and says how to mend any damage"
+                    "start the node again: it checks its metadata, and says how to repair any damage"
                 );
                 error
             }

@@ -117,7 +117,7 @@ fn crashes_at_any_moment_lose_nothing_that_was_kept() {
         let mut world = start(&disk);
         assert_eq!(world.identity.incarnation, Incarnation(life), "no incarnation comes twice");
         let found = u32::try_from(world.placements.len()).unwrap();
-        assert!((kept..=kept + 3).contains(&found), "life {life}: {found} of {kept}");
+        assert!((kept..=kept + 3).contains(&found), "incarnation {life}: {found} of {kept}");
         kept = found;
         for _ in 0..random.next_u32() % 4 {
             world.keep(vec![(partition(kept), Some(ShardId(0)))]);
@@ -177,7 +177,7 @@ fn a_store_and_a_log_that_do_not_belong_together_are_refused() {
     drop(start(&disk).store);
     assert!(refused(&disk, DiskId(10), true), "a store, and a new log");
     assert!(!refused(&disk, DISK, true), "its own log, which has nothing yet");
-    assert_eq!(start(&disk).identity.incarnation, Incarnation(3), "being refused is no life");
+    assert_eq!(start(&disk).identity.incarnation, Incarnation(3), "a refused start does not count");
 }
 
 #[test]

@@ -282,7 +282,7 @@ impl Writer {
                     Some(_) => "that this node stopped in order: its next start is as one after a crash",
                     None => "which cluster this node is in: it waits until there is",
                 };
-                tracing::warn!("{}: no space left to write down {what}", self.file.display());
+                tracing::warn!("{}: no space left to record {what}", self.file.display());
             }
             self.reopen(inbox)?;
             match inbox.recv_timeout(REOPEN_EVERY) {

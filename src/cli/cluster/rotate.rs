@@ -36,7 +36,7 @@ impl RotateArgs {
         let nodes = self.rotate().map_err(|failure| {
             Failure::new(
                 failure.status,
-                format!("{failure}\nThe cluster goes on working; mend that and run this again"),
+                format!("{failure}\nThe cluster goes on working; fix that and run this again"),
             )
         })?;
         let done = format!(

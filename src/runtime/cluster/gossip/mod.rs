@@ -452,7 +452,7 @@ mod tests {
         assert_eq!(gossip.view().keys, [(new, 0)]);
         let file = gossip.keys.path().to_owned();
         drop(gossip);
-        assert_eq!(start().view().keys, [(new, 0)], "also in the next life");
+        assert_eq!(start().view().keys, [(new, 0)], "also after a restart");
         std::fs::remove_file(file).unwrap();
         assert_eq!(start().view().keys, [(old, 0)]);
         assert_eq!(format!("{:?}", install(8)), "Install(KeySecret(hidden))");
