@@ -79,7 +79,7 @@ impl QueueBudget {
         Self { bytes_max, others: QueueUsage::default(), has_turn: true }
     }
 
-    /// Returns the grant of a queue that holds `own`, in a queue set that holds `desk`.
+    /// Returns the grant of a queue that holds `own`, in a queue set that holds `queue_set`.
     pub(crate) fn grant(self, limits: &Limits, desk: QueueUsage, own: QueueUsage) -> MemoryGrant {
         let (all, sixteenth) = (self.others + desk, self.bytes_max / 16);
         let (others, reserve) = (all - own, sixteenth / all.queues.max(1));
