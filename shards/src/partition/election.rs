@@ -56,43 +56,49 @@ pub(crate) fn is_uncommitted(own: &Standing, hole: Offset, others: &[Standing]) 
     own.high_watermark <= hole && !others.is_empty() && others.iter().all(lacks_it)
 }
 
-/// `voters` begins with the elected replica.
+/// Chooses the replica with the best log. `voters` begins with the elected replica.
 pub(crate) fn decide(voters: &[Voter], patience: Patience) -> Verdict {
-    let answers = || voters.iter().filter_map(|voter| Some((voter, voter.standing?)));
-    let eligible = || answers().filter(|(voter, _)| voter.is_eligible);
-    let has_all = answers().count() == voters.len();
-    let has_two = match voters.iter().filter(|voter| voter.is_eligible).count() {
-        // Without an ELR, any replica may have been in the ISR until the nodes went down one after the other.
-        ..2 => {
-            answers().count() >= 2 && voters.iter().all(|voter| voter.standing.is_some() || !voter.is_running)
-        }
-        _ => eligible().count() >= 2,
-    };
-    let is_enough = patience == Patience::Ended
-        || eligible().any(|(_, log)| log.is_proven)
-        || (eligible().any(|(_, log)| !log.is_suspect) && (has_two || patience == Patience::Overdue))
-        || (has_all && answers().any(|(_, log)| !log.is_suspect));
-    if !is_enough {
-        return if has_all { Verdict::Stuck } else { Verdict::Wait };
+    let accepts_loss = patience == Patience::Ended;
+    if !accepts_loss && !has_enough_answers(voters, patience) {
+        return wait_if_possible(voters);
     }
-    let lacks = |log: &Standing| answers().any(|(_, other)| lacks_committed(log, &other));
-    let rank = |log: &Standing| (!lacks(log), log.joined, log.log_end, !log.is_blind);
+
     // A whole eligible log has all that is committed, so the hole of a longer one may lie in records that are not.
-    let has_whole = eligible().any(|(voter, log)| {
-        voter.may_lead && !log.is_suspect && !log.is_blind && !log.is_beyond_repair && !lacks(&log)
+    let has_whole = eligible_answers(voters).any(|(voter, log)| voter.may_lead && is_whole(voters, &log));
+    let contenders =
+        answers(voters).filter(|(voter, log)| voter.may_lead && !(log.is_beyond_repair && has_whole));
+
+    // Reversed, so that the first of equal logs wins.
+    let best = contenders.rev().max_by_key(|(_, log)| {
+        let has_committed = !lacks_any_committed(voters, log);
+        (has_committed, log.joined, log.log_end, !log.is_blind)
     });
-    // Of equal logs, the first stays.
-    let leaders =
-        answers().filter(|(voter, log)| voter.may_lead && !(log.is_beyond_repair && has_whole)).rev();
-    let Some((best, log)) = leaders.max_by_key(|(_, log)| rank(log)) else { return Verdict::Stuck };
-    let is_outranked = answers().any(|(_, other)| (other.joined, other.log_end) > (log.joined, log.log_end));
-    match best.is_running {
-        _ if patience != Patience::Ended && (lacks(&log) || (log.is_suspect && is_outranked)) => {
-            Verdict::Stuck
-        }
-        true => Verdict::Best(best.node),
-        false => Verdict::Wait,
+    let Some((best, log)) = best else {
+        return Verdict::Stuck;
+    };
+
+    let is_outranked =
+        answers(voters).any(|(_, other)| (other.joined, other.log_end) > (log.joined, log.log_end));
+    let may_lose_records = lacks_any_committed(voters, &log) || (log.is_suspect && is_outranked);
+    if may_lose_records && !accepts_loss {
+        return Verdict::Stuck;
     }
+    if !best.is_running {
+        return Verdict::Wait;
+    }
+    Verdict::Best(best.node)
+}
+
+fn has_enough_answers(voters: &[Voter], patience: Patience) -> bool {
+    if count_eligible_logs(voters, |log| log.is_proven) > 0 || all_answered_and_one_is_undamaged(voters) {
+        return true;
+    }
+    if count_eligible_logs(voters, |log| !log.is_suspect) == 0 {
+        return false;
+    }
+
+    let has_two = has_spare_answer(voters, 1);
+    has_two || patience == Patience::Overdue
 }
 
 /// Like [`decide`], for a partition that commits by quorum: only among `needed` eligible replicas is one sure to have a
@@ -101,42 +107,103 @@ pub(crate) fn decide_by_quorum(voters: &[Voter], needed: usize, patience: Patien
     if patience == Patience::Ended {
         return decide(voters, patience);
     }
-    let answers = || voters.iter().filter_map(|voter| Some((voter, voter.standing?)));
-    let count = |is: fn(&Standing) -> bool| answers().filter(|(v, log)| v.is_eligible && is(log)).count();
-    let is_proven = count(|log| log.is_proven) >= needed;
-    let has_all = answers().count() == voters.len();
-    // One more answer outvotes a replica that has lost records without knowing it.
-    let has_one_more = count(|_| true) > needed
-        || (voters.iter().filter(|voter| voter.is_eligible).count() <= needed
-            && answers().count() > needed
-            && voters.iter().all(|voter| voter.standing.is_some() || !voter.is_running));
-    let is_enough = is_proven
-        || (count(|log| !log.is_suspect) >= needed && (has_one_more || patience == Patience::Overdue))
-        || (has_all && answers().any(|(_, log)| !log.is_suspect));
+
+    let has_proven_quorum = count_eligible_logs(voters, |log| log.is_proven) >= needed;
+    let has_undamaged_quorum = count_eligible_logs(voters, |log| !log.is_suspect) >= needed;
+    let may_stop_waiting = has_spare_answer(voters, needed) || patience == Patience::Overdue;
+    let is_enough = has_proven_quorum
+        || (has_undamaged_quorum && may_stop_waiting)
+        || all_answered_and_one_is_undamaged(voters);
     if !is_enough {
-        return if has_all { Verdict::Stuck } else { Verdict::Wait };
+        return wait_if_possible(voters);
     }
-    let lacks = |log: &Standing| answers().any(|(_, other)| lacks_committed(log, &other));
-    let has_whole = count(|log| !log.is_suspect && !log.is_beyond_repair) >= needed
-        && answers().any(|(voter, log)| {
-            voter.is_eligible && !log.is_suspect && !log.is_blind && !log.is_beyond_repair && !lacks(&log)
-        });
+
+    let usable_logs = count_eligible_logs(voters, |log| !log.is_suspect && !log.is_beyond_repair);
+    let has_whole = usable_logs >= needed && eligible_answers(voters).any(|(_, log)| is_whole(voters, &log));
+
     // Other replicas can only add records that are not committed, unless a disk has lost some.
-    let needs_others = !is_proven || answers().any(|(voter, log)| voter.is_eligible && log.is_blind);
-    let counts = |(voter, log): &(&Voter, Standing)| {
+    let needs_others = !has_proven_quorum || eligible_answers(voters).any(|(_, log)| log.is_blind);
+    let is_contender = |voter: &Voter, log: &Standing| {
         (voter.is_eligible || needs_others) && !(log.is_beyond_repair && has_whole)
     };
-    let best = answers().filter(counts).rev().max_by_key(|(voter, log)| {
+    let contenders = answers(voters).filter(|(voter, log)| is_contender(voter, log));
+
+    let best = contenders.rev().max_by_key(|(voter, log)| {
+        let has_committed = !lacks_any_committed(voters, log);
         let position = (log.joined, log.log_end);
-        (!lacks(log), position, !log.is_blind, voter.may_lead && voter.is_running)
+        let can_lead_now = voter.may_lead && voter.is_running;
+        (has_committed, position, !log.is_blind, can_lead_now)
     });
-    let Some((best, log)) = best.filter(|(_, log)| !lacks(log)) else { return Verdict::Stuck };
-    // A log that ends in the same epoch, and no earlier, has all records of the best.
-    let has_best = |(_, own): &(&Voter, Standing)| {
-        (own.last_epoch, own.is_blind) == (log.last_epoch, log.is_blind)
-            && (own.log_end == log.log_end || (own.log_end > log.log_end && own.last_epoch.is_some()))
+    let Some((best, best_log)) = best else {
+        return Verdict::Stuck;
     };
-    Verdict::Best(answers().take(1).filter(counts).find(has_best).map_or(best.node, |(own, _)| own.node))
+    if lacks_any_committed(voters, &best_log) {
+        return Verdict::Stuck;
+    }
+
+    if let Some((elected, own_log)) = answers(voters).next()
+        && is_contender(elected, &own_log)
+        && has_all_records_of(&own_log, &best_log)
+    {
+        return Verdict::Best(elected.node);
+    }
+    Verdict::Best(best.node)
+}
+
+/// Returns the replicas that have answered, each with its log.
+fn answers(voters: &[Voter]) -> impl DoubleEndedIterator<Item = (&Voter, Standing)> {
+    voters.iter().filter_map(|voter| Some((voter, voter.standing?)))
+}
+
+fn eligible_answers(voters: &[Voter]) -> impl Iterator<Item = (&Voter, Standing)> {
+    answers(voters).filter(|(voter, _)| voter.is_eligible)
+}
+
+fn count_eligible_logs(voters: &[Voter], predicate: fn(&Standing) -> bool) -> usize {
+    eligible_answers(voters).filter(|(_, log)| predicate(log)).count()
+}
+
+fn all_answered(voters: &[Voter]) -> bool {
+    voters.iter().all(|voter| voter.standing.is_some())
+}
+
+fn all_answered_and_one_is_undamaged(voters: &[Voter]) -> bool {
+    all_answered(voters) && answers(voters).any(|(_, log)| !log.is_suspect)
+}
+
+/// Whether there are more than `needed` answers. One more outvotes a replica that has lost records without knowing it.
+fn has_spare_answer(voters: &[Voter], needed: usize) -> bool {
+    let eligible_voters = voters.iter().filter(|voter| voter.is_eligible).count();
+    if eligible_voters > needed {
+        return eligible_answers(voters).count() > needed;
+    }
+
+    // Without an ELR, any replica may have been in the ISR until the nodes went down one after the other.
+    let all_running_answered = voters.iter().all(|voter| voter.standing.is_some() || !voter.is_running);
+    all_running_answered && answers(voters).count() > needed
+}
+
+/// Returns the verdict for answers that do not suffice.
+fn wait_if_possible(voters: &[Voter]) -> Verdict {
+    if all_answered(voters) { Verdict::Stuck } else { Verdict::Wait }
+}
+
+/// Whether `log` is known to lack records that any replica has seen committed.
+fn lacks_any_committed(voters: &[Voter], log: &Standing) -> bool {
+    answers(voters).any(|(_, other)| lacks_committed(log, &other))
+}
+
+fn is_whole(voters: &[Voter], log: &Standing) -> bool {
+    let is_damaged = log.is_suspect || log.is_blind || log.is_beyond_repair;
+    !is_damaged && !lacks_any_committed(voters, log)
+}
+
+/// A log that ends in the same epoch as `other`, and no earlier, has all its records.
+fn has_all_records_of(log: &Standing, other: &Standing) -> bool {
+    if log.last_epoch != other.last_epoch || log.is_blind != other.is_blind {
+        return false;
+    }
+    log.log_end == other.log_end || (log.log_end > other.log_end && log.last_epoch.is_some())
 }
 
 #[cfg(test)]
