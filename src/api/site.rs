@@ -224,7 +224,7 @@ impl Site {
                     _ => {}
                 }
             }
-            return Err(Error::new(ErrorKind::NotAvailable, "no node gives out a producer id"));
+            return Err(Error::new(ErrorKind::NotAvailable, "cannot get a producer id from any node"));
         }
         match self.client.ask(Request::NewProducerId).await {
             Some(Reply::NewProducerId(identity)) => identity.map_err(Error::refused),

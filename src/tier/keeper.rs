@@ -75,7 +75,7 @@ impl<W: World> Tier<W> {
                 due = self.world.now() + if has_failed { self.retry_time() } else { self.settings.interval };
                 self.note(
                     Work::Keep,
-                    result.map_err(|fault| format!("the manifest or retention is held up: {fault}")),
+                    result.map_err(|fault| format!("cannot save the manifest or apply retention: {fault}")),
                 );
             }
         }

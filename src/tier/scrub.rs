@@ -255,7 +255,7 @@ impl<W: World> Tier<W> {
                 rest = if is_deep && result == Ok(true) { ROUND_INTERVALS } else { LISTING_INTERVALS };
                 self.note(
                     Work::Scrub,
-                    result.map(drop).map_err(|fault| format!("the scrub is held up: {fault}")),
+                    result.map(drop).map_err(|fault| format!("the scrub has failed: {fault}")),
                 );
             }
         };

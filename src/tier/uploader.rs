@@ -261,7 +261,7 @@ impl<W: World> Tier<W> {
         self.world.propose(Change::Begin(intent)).await?;
         let begun =
             self.world.image().tiers.intents.iter().find(|(_, of)| **of == intent).map(|(object, _)| *object);
-        let object = begun.ok_or_else(|| Fault::Other("the controller has given an upload up".into()))?;
+        let object = begun.ok_or_else(|| Fault::Other("the controller has aborted an upload".into()))?;
         let len = bytes.len() as u64;
         let created = self.create(&object_name(lane.folder, object), bytes).await;
         if let Err(Fault::Exists(_)) = created {

@@ -170,7 +170,7 @@ impl Member {
         let told = self
             .heartbeat()
             .await
-            .map_err(|_| Error::new(ErrorKind::NotAvailable, "no coordinator is reached"));
+            .map_err(|_| Error::new(ErrorKind::NotAvailable, "the coordinator is unreachable"));
         if let Some(left) = left {
             // Nobody may be waiting.
             let _ = left.send(told);
@@ -355,7 +355,7 @@ impl Member {
                     break Err(Error::new(ErrorKind::NotAvailable, why));
                 }
                 Err(_) if Instant::now() > until || self.site.has_stopped() => {
-                    break Err(Error::new(ErrorKind::TimedOut, "no coordinator is reached").unknown());
+                    break Err(Error::new(ErrorKind::TimedOut, "the coordinator is unreachable").unknown());
                 }
                 // If this fails, the next try says why.
                 Err(Refused::Behind) => _ = self.heartbeat().await,

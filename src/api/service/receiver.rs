@@ -206,7 +206,7 @@ impl ChannelPoller {
             Ok(opened_at) => self.poll_from(opened_at).await,
             Err(error) if error.kind() == ErrorKind::Invalid => Error::new(
                 error.kind(),
-                format!("no address is opened, which takes feature level 12: {error}"),
+                format!("cannot open an address, which needs feature level 12: {error}"),
             ),
             Err(error) => error,
         };

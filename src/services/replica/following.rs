@@ -197,7 +197,7 @@ impl<C> Replica<C> {
             Done::Saved(saved) => {
                 self.is_saving = false;
                 let failed = |why: &String| {
-                    tracing::warn!("{self}: this snapshot is given up, and the next will do: {why}")
+                    tracing::warn!("{self}: snapshot abandoned; the next one replaces it: {why}")
                 };
                 self.unreported = saved.inspect_err(failed).ok();
             }

@@ -44,7 +44,7 @@ impl<C> PushPolls<C> {
         }
         let polled = Polled { held: Some(caller), next: poll.next, heard: now };
         if let Some(earlier) = self.by_channel.insert(poll.channel, polled).and_then(|old| old.held) {
-            self.responses.push((earlier, Response::Again("the poll has come again".into())));
+            self.responses.push((earlier, Response::Again("a newer poll replaces it".into())));
         }
         if let Some(channels) = channels {
             self.serve(now, poll.channel, channels);

@@ -168,7 +168,7 @@ impl<C> Replica<C> {
         }
         let ticket = self.run(Place::Own, append(cx, batch), Task::Request(awaited));
         if let Some((earlier, _)) = self.waiters.insert(awaited, (caller, ticket)) {
-            self.respond(earlier, &Response::Again("the request has come again".into()));
+            self.respond(earlier, &Response::Again("a retry replaces the request".into()));
         }
     }
 
