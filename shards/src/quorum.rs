@@ -1,4 +1,4 @@
-//! The terms of a partition that commits by quorum (rules R45 to R51 in the crate's README). This module has only data
+//! The settings of a partition that commits by quorum (rules R45 to R51 in the crate's README). This module has only data
 //! types.
 //!
 //! The *holders* of a partition are its ISR and its ELR. The metadata does not say which of them have a committed record,
@@ -30,7 +30,7 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Creates terms that allow no loss.
+    /// Creates settings that allow no loss.
     pub fn new(wanted: Option<usize>, assured: usize, elr: Vec<NodeId>) -> Self {
         Self { wanted, wanted_min: None, assured, elr, allows_loss: false }
     }

@@ -53,7 +53,7 @@ impl Peer {
     }
 }
 
-/// The terms on which an elected replica compares its log with the others.
+/// The parameters with which an elected replica compares its log with the others.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Elected {
@@ -66,7 +66,7 @@ pub struct Elected {
 }
 
 impl Elected {
-    /// Creates the terms from its fields.
+    /// Creates the parameters from their fields.
     pub fn new(partition: PartitionId, elr: Vec<NodeId>, wait: Duration) -> Self {
         Self { partition, elr, wait }
     }

@@ -75,7 +75,7 @@ fn settle(journal: &mut Journal, files: &mut Files) {
 
 /// Builds a valid journal, and returns its files concatenated.
 ///
-/// - `lives` is the number of times that the journal is opened.
+/// - `incarnations` is the number of times that the journal is opened.
 /// - `appends` is the number of batches to append each time.
 /// - `released` says whether old files are freed for reuse during the writing.
 /// - `marked` says whether a mark precedes each batch.

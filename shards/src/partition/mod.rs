@@ -85,7 +85,7 @@ pub struct Partition {
     pub(crate) prognosis: repair::Prognosis,
     /// What the metadata says of a veto in the leader epoch of the latest assignment.
     pub(crate) veto: Option<Veto>,
-    /// The terms of the latest assignment, if the partition commits by quorum.
+    /// The quorum settings of the latest assignment, if the partition commits by quorum.
     pub(crate) quorum: Option<Quorum>,
     /// See [`Damage::derived_end`](crate::log::checkpoint::Damage::derived_end).
     derived_end: Option<Offset>,

@@ -5,17 +5,17 @@
 //! handle, which `Stalled` does not use. An epoch of -1 is none.
 //!
 //! ```text
-//! Standing    32   joined i32, last_epoch i32, log_start u64, log_end u64, high_watermark u64, cleaned u64, flags u8
-//! Terms       33   epoch_start u64, removable u64, removed u64
-//! Want        34   from u64, to u64, cleaned u64, anchor i32
-//! Supply      35   from u64, log_start u64, resumes u64, len u32, batches (len bytes)
-//! Tail        36   from u64, last_epoch i32
-//! Diverges    37   epoch i32, end u64
-//! Stalled     38
-//! Succeed     39
-//! StartAnew   40
-//! WantEpochs  48
-//! Epochs      49   joined i32, high_watermark u64, end u64, count u32, then for each: epoch i32, start u64
+//! LogInfo         32   joined i32, last_epoch i32, log_start u64, log_end u64, high_watermark u64, cleaned u64, flags u8
+//! LeaderOffsets   33   epoch_start u64, removable u64, removed u64
+//! RangeRequest    34   from u64, to u64, cleaned u64, anchor i32
+//! RangeResponse   35   from u64, log_start u64, resumes u64, len u32, batches (len bytes)
+//! Tail            36   from u64, last_epoch i32
+//! Diverges        37   epoch i32, end u64
+//! Stalled         38
+//! Succeed         39
+//! StartAnew       40
+//! EpochsRequest   48
+//! EpochsResponse  49   joined i32, high_watermark u64, end u64, count u32, then for each: epoch i32, start u64
 //! ```
 //!
 //! Those from 48 on need feature level 10.

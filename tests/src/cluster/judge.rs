@@ -49,7 +49,7 @@ pub struct ClusterCheckers {
     truncations: Truncations,
     /// The committed assignment of each partition.
     truth: Truth,
-    /// The committed terms of the partitions that commit by quorum.
+    /// The committed settings of the partitions that commit by quorum.
     quorums: BTreeMap<PartitionId, Quorum>,
     /// A cache of replica states that have passed the replication invariant checks, by partition.
     /// A partition's entries are dropped when its assignment changes or its high watermark advances.
@@ -88,7 +88,7 @@ impl ClusterCheckers {
         }
     }
 
-    /// Records the terms that come with a partition's next assignment.
+    /// Records the quorum settings that come with a partition's next assignment.
     pub fn on_quorum(&mut self, partition: PartitionId, quorum: Option<Quorum>) {
         match quorum {
             Some(quorum) => self.quorums.insert(partition, quorum),

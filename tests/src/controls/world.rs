@@ -180,7 +180,7 @@ impl World {
         self.queue.push(self.now + delay, event);
     }
 
-    /// Whether the node runs, and is still in its incarnation `life`.
+    /// Whether the node runs, and is still in the given incarnation.
     fn is_up(&self, node: usize, life: u32) -> bool {
         self.nodes[node].host.life == life && self.nodes[node].host.control.is_some()
     }

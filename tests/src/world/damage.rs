@@ -100,7 +100,7 @@ impl<B: Builder> World<B> {
         machines.filter_map(B::to_look_into).map(|shard| shard.repair_stats())
     }
 
-    /// Adds up the counters of a node whose life ends.
+    /// Adds up the counters of a node whose incarnation ends.
     pub(super) fn count_repairs(&mut self, node: usize) {
         self.counts.repairs += self.repair_stats(node).map(|stats| stats.repairs).sum::<u64>();
     }

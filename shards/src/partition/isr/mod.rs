@@ -388,7 +388,7 @@ impl InSync {
         self.propose_under(None, now, partition_epoch, lag_max, bar, standing)
     }
 
-    /// Like [`Self::propose_isr`]. `quorum` has the partition's terms if it commits by quorum, and its minimum ISR size.
+    /// Like [`Self::propose_isr`]. `quorum` has the partition's settings if it commits by quorum, and its minimum ISR size.
     pub(super) fn propose_under(
         &mut self,
         quorum: Option<(&Quorum, u32)>,

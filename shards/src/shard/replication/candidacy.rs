@@ -31,7 +31,7 @@ pub(super) const RESIGN_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Candidacies {
-    /// The terms for the assignments that are about to arrive.
+    /// The election parameters for the assignments that are about to arrive.
     pub elected: Map<PartitionId, Elected>,
     pub quorums: Map<PartitionId, Quorum>,
     pub vetoes: Map<PartitionId, Veto>,

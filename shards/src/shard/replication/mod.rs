@@ -119,7 +119,7 @@ pub(super) struct Replication {
     subscribers: Map<Slot, Vec<Subscriber>>,
     /// Streams that may have something to send.
     active: BTreeSet<ConnId>,
-    /// The connections whose followers are owed a new high watermark or log start offset. `Timer::News` sends any
+    /// The connections whose followers are owed a new high watermark or log start offset. `Timer::Watermarks` sends any
     /// update that is still owed when it fires.
     news: BTreeSet<ConnId>,
     /// ISR proposals that have not been sent to the control core yet.

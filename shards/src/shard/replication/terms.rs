@@ -1,4 +1,4 @@
-//! A leader's terms: where its epoch begins, and how far all replicas may remove tombstones and markers.
+//! The offsets that a leader announces: where its epoch begins, and how far all replicas may remove tombstones and markers.
 
 use std::time::Duration;
 

@@ -26,7 +26,7 @@ use crate::net::{Standing, index_of, node_id};
 use crate::wire::Metadata;
 use crate::world::Intervention;
 
-/// What the hosts of a node share during one of its lives.
+/// What the hosts of a node share during one of its incarnations.
 struct HostNode {
     apps: Rc<Workloads>,
     node: usize,

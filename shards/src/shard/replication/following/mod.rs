@@ -101,7 +101,7 @@ struct Followed {
     /// The handle of the latest subscription, or `None` once that subscription has ended.
     handle: Option<Handle>,
     is_accepted: bool,
-    /// Whether the log's standing has changed since the leader was told.
+    /// Whether the log info has changed since it was last sent to the leader.
     owes_standing: bool,
     tries: u32,
     /// Whether an acknowledgement of the partition's progress must still be sent.

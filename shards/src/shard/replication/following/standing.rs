@@ -1,4 +1,4 @@
-//! What a follower tells its leader about its log, and what it does with the leader's terms.
+//! What a follower tells its leader about its log, and what it does with the leader's offsets.
 
 use super::super::terms::JOIN_AGAIN;
 use super::super::{Replication, Timer};

@@ -178,7 +178,7 @@ impl Replication {
         self.repairs.all.get(&slot).is_some_and(|repair| repair.ends_stale)
     }
 
-    /// Sets whether a follower's log ends before tombstones that its leader may have removed. Returns whether that is news.
+    /// Sets whether a follower's log ends before tombstones that its leader may have removed. Returns whether that changed.
     pub(super) fn set_ends_stale(&mut self, slot: Slot, ends_stale: bool) -> bool {
         let is_news = self.ends_stale(slot) != ends_stale;
         if is_news {
