@@ -211,7 +211,7 @@ impl Place {
         if self.firm {
             "was promised for ever".to_owned()
         } else {
-            format!("was there in life {}", self.boot)
+            format!("was there in incarnation {}", self.boot)
         }
     }
 }

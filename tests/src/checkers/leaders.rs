@@ -25,7 +25,7 @@ impl Leaders {
         let first = *self.by_epoch.entry((partition, epoch)).or_insert((node, life));
         if first != (node, life) {
             let what = format!(
-                "{partition}: node {node} in life {life} leads in epoch {epoch}, in which node {} in life {} led",
+                "{partition}: node {node} in incarnation {life} leads in epoch {epoch}, in which node {} in incarnation {} led",
                 first.0, first.1
             );
             return Err(broken(NAME, what));

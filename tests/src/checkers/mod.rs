@@ -233,7 +233,7 @@ impl Judge for Checkers {
     }
 
     fn on_start(&mut self, _: usize, life: u32) {
-        assert!(life == self.boot.max(1), "a life begins where the last one ended");
+        assert!(life == self.boot.max(1), "an incarnation begins where the last one ended");
         self.boot = life;
         self.revisions.boot();
     }

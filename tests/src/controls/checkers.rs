@@ -58,7 +58,7 @@ impl Checkers {
             return Ok(());
         }
         let what = format!(
-            "node {node} in life {life} leads {} in epoch {}, in which node {} in life {} led",
+            "node {node} in incarnation {life} leads {} in epoch {}, in which node {} in incarnation {} led",
             key.0, key.1, first.0, first.1
         );
         Err(broken("I5 leaders", what))

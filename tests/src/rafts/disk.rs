@@ -201,7 +201,7 @@ impl Disk {
     /// Switches the power on again. Returns the handle for the next incarnation of the node.
     pub fn power_on(&self) -> Self {
         let mut state = self.state();
-        assert!(!state.powered, "the last life has ended");
+        assert!(!state.powered, "the last incarnation has ended");
         state.powered = true;
         state.life += 1;
         Self { state: Arc::clone(&self.state), life: state.life }

@@ -209,7 +209,7 @@ impl Body {
             Ok(begun) => begun,
             Err(why) => return self.tell(why),
         };
-        assert!(self.raft.set(raft.clone()).is_ok(), "a life begins once");
+        assert!(self.raft.set(raft.clone()).is_ok(), "an incarnation begins once");
         loop {
             tokio::select! {
                 biased;

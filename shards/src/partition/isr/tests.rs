@@ -178,7 +178,7 @@ fn r10_only_a_definite_refusal_ends_a_wish_without_news() {
     reach(&mut isr, at(1), C, 5, 5);
     assert!(isr.propose_isr(at(1), UPON, None, bar(0, 0, 9), standing).is_some());
     isr.on_refused(at(1), PartitionEpoch(3));
-    assert_eq!(isr.common_end(Durability::Fsync), Some(Offset(5)), "that was another wish");
+    assert_eq!(isr.common_end(Durability::Fsync), Some(Offset(5)), "that was another proposal");
     isr.on_committed(at(1), UPON, &[A, B, C], &[A, B]);
     assert_eq!(isr.common_end(Durability::Fsync), Some(Offset(5)), "the same metadata again is no news");
     isr.on_refused(at(1), UPON);
@@ -194,11 +194,11 @@ fn a_restarted_replica_is_not_counted_by_its_earlier_progress() {
     reach(&mut isr, at(1), B, 9, 9);
     assert_eq!(isr.common_end(Durability::Fsync), Some(Offset(9)));
     isr.forget_before(B, LIFE);
-    assert_eq!(isr.common_end(Durability::Fsync), Some(Offset(9)), "that is the life it speaks of");
+    assert_eq!(isr.common_end(Durability::Fsync), Some(Offset(9)), "the node epoch is the same");
     isr.forget_before(B, RegistrationEpoch(8));
     assert_eq!(isr.common_end(Durability::Fsync), Some(Offset(0)));
     isr.on_progress(at(2), B, LIFE, ends(9, 9), Offset(0));
-    assert_eq!(isr.common_end(Durability::Fsync), Some(Offset(0)), "a late word of the life before");
+    assert_eq!(isr.common_end(Durability::Fsync), Some(Offset(0)), "an earlier node epoch is ignored");
     isr.on_subscribed(B, RegistrationEpoch(8), Offset(6));
     isr.on_progress(at(3), B, RegistrationEpoch(8), ends(6, 6), Offset(0));
     assert_eq!(isr.common_end(Durability::Fsync), Some(Offset(6)));

@@ -38,11 +38,11 @@ impl Kind {
             Self::FollowerDiverged => "followers' logs that diverge",
             Self::Truncated => "logs truncated where the leader's log diverges",
             Self::Emptied => "logs restarted where the leader's log begins",
-            Self::Compared => "leads passed on to a replica with a better log",
+            Self::Compared => "leaderships transferred to a replica with a better log",
             Self::Uncompared => "leaders whose logs too few replicas have confirmed",
             Self::Repaired => "repaired replicas",
             Self::Reread => "rebuilt logs that are checked against another replica's leader epochs",
-            Self::Resigned => "leads passed on because the disk stands still",
+            Self::Resigned => "leaderships transferred because the disk stands still",
         }
     }
 }

@@ -215,18 +215,18 @@ impl Cluster {
             .isr_proposals
             .iter()
             .rposition(|(_, isr_proposal)| isr_proposal.partition == partition(index));
-        let (node, isr_proposal) = self.isr_proposals.remove(at.expect("there is a wish"));
+        let (node, isr_proposal) = self.isr_proposals.remove(at.expect("there is an ISR proposal"));
         let known = self.assigned[&index].clone();
         assert_eq!((known.leader, known.partition_epoch), (Some(node), isr_proposal.partition_epoch));
         for &(member, epoch) in &isr_proposal.isr {
-            assert_eq!(self.lives[&member], epoch, "a wish names the lives of its members");
+            assert_eq!(self.lives[&member], epoch, "an ISR proposal names its members' node epochs");
         }
         let isr: Vec<NodeId> = isr_proposal.isr.iter().map(|&(node, _)| node).collect();
         self.assign(index, node, known.leader_epoch.0, &isr, known.config);
     }
 
     pub fn refuse_isr(&mut self, index: u32, refusal: IsrRefusal) {
-        let (node, isr_proposal) = self.isr_proposals.pop().expect("there is a wish");
+        let (node, isr_proposal) = self.isr_proposals.pop().expect("there is an ISR proposal");
         let (partition, partition_epoch) = (partition(index), isr_proposal.partition_epoch);
         self.rig(node).handle(Input::Control(FromControl::IsrRefused {
             partition,

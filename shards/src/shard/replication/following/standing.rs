@@ -60,7 +60,7 @@ impl Replication {
     ) -> Result<(), StreamError> {
         match (message, self.asked(conn, handle)) {
             (Repair::Standing(_), _) => {
-                return Err(StreamError::Impossible("a follower's standing from a leader"));
+                return Err(StreamError::Impossible("a follower's log info from a leader"));
             }
             (Repair::Diverges(_), _) => {
                 return Err(StreamError::Impossible("an answer to a candidate from a leader"));
