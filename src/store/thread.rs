@@ -279,8 +279,8 @@ impl Writer {
             };
             if !std::mem::replace(&mut has_warned, true) {
                 let what = match identity.clean_stop {
-                    Some(_) => "that this node stopped in order: its next start is as one after a crash",
-                    None => "which cluster this node is in: it waits until there is",
+                    Some(_) => "the clean stop: the next start counts as one after a crash",
+                    None => "the cluster id: waiting for free space",
                 };
                 tracing::warn!("{}: no space left to record {what}", self.file.display());
             }
