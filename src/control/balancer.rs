@@ -27,7 +27,7 @@ pub struct Balancer {
     shards: Vec<Measured>,
     /// Whether the last look found moves too.
     was_uneven: bool,
-    /// For each partition that has moved: until when it rests, and how often it has moved.
+    /// For each partition that has moved: when its cooldown ends, and how often it has moved.
     rests: BTreeMap<PartitionId, (Instant, u32)>,
 }
 

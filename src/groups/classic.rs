@@ -235,7 +235,7 @@ impl Group {
         Described { state: self.state(), protocol_type: self.protocol_type.clone(), protocol, members }
     }
 
-    /// Estimates the memory that the members and the promised member ids take, in bytes.
+    /// Estimates the memory that the members and the pending member ids take, in bytes.
     pub fn member_bytes(&self) -> usize {
         let of = |(id, member): (&String, &Member)| {
             let protocols = member.protocols.iter().map(|(name, metadata)| 128 + name.len() + metadata.len());

@@ -54,7 +54,7 @@ pub(super) trait Gather: Call {
 
     fn error_code(told: &mut Self::Item) -> &mut i16;
 
-    /// Copies the result of a shard's operation into the Kafka response. `answer` is the result, and `told` is the part
+    /// Copies the result of a shard's operation into the Kafka response. `answer` is the result, and `item` is the part
     /// of the response that describes the partition.
     fn fill(told: &mut Self::Item, header: &Header, answer: Answer) -> Result<(), ErrorCode>;
 

@@ -191,7 +191,7 @@ pub enum Change {
         spans: Vec<Span>,
     },
     Purged(Vec<Garbage>),
-    /// Extends a shelf of [`Tiers::awaited`]. Each span comes with the start of its history.
+    /// Extends an entry of [`Tiers::awaited`]. Each span comes with the start of its history.
     Await {
         name: String,
         folder: Folder,

@@ -40,7 +40,7 @@ struct Wish {
     asker: Option<LocalId>,
     not_before: Instant,
     until: Option<Instant>,
-    /// Why it has not come true so far.
+    /// Why the partition has not moved so far.
     why: &'static str,
 }
 

@@ -97,7 +97,7 @@ impl Control {
         }
     }
 
-    /// Sends the terms for those of `assignments` that commit by quorum, or in which this node leads alone.
+    /// Sends an [`Elected`] for those of `assignments` that commit by quorum, or in which this node leads alone.
     pub(super) fn tell_elected(&mut self, shard: ShardId, view: &Image, assignments: &[Assignment]) {
         let quorums: BTreeMap<_, _> =
             assignments.iter().filter_map(|a| Some((a.partition, view.quorum(a.partition)?))).collect();

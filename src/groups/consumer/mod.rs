@@ -72,7 +72,7 @@ pub struct Group {
 struct Member {
     /// The member's persistent state, which is or will be stored in the metadata log.
     kept: Arc<ConsumerMember>,
-    /// The subscribed topic names. `kept` may hold only a reference to them.
+    /// The subscribed topic names. `persistent` may hold only a reference to them.
     names: Arc<Names>,
     expires: Instant,
     /// The deadline for the member's next step in a rebalance. A member that misses the deadline is removed. The group

@@ -43,7 +43,7 @@ fn g2_a_new_member_learns_its_id_first_and_holds_up_the_group_no_longer_than_its
     let (error, id) = world.joined(ask).unwrap().unwrap_err();
     assert_eq!(error, GroupError::MemberIdRequired);
     assert!(id.starts_with("app-"), "{id}");
-    // The first member joins again, and the rebalance waits for the promised one until its session is over.
+    // The first member joins again, and the rebalance waits for the pending one until its session is over.
     let again =
         Join { protocols: vec![("range".into(), Bytes::from_static(b"more"))], ..member(&first.member) };
     let waiting = world.join(again);

@@ -92,7 +92,7 @@ impl Waiting {
     }
 }
 
-/// Returns a desk's reply, with its records. A call that has not reached one can be repeated.
+/// Returns the reply of a partition's queues, with its records. A call that has not reached them can be repeated.
 fn replied(answer: &Answer) -> (wire::Reply, Bytes) {
     match answer {
         Answer::Called(Ok(bytes)) => wire::Reply::decode(bytes),

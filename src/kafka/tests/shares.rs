@@ -1,4 +1,4 @@
-//! Share sessions, against desks whose replies the tests choose.
+//! Share sessions, against partition leaders whose replies the tests choose.
 
 use highwater_queues::wire::{self, Acquired, Kind, Verb, Verdict, Want};
 

@@ -76,7 +76,7 @@ impl Image {
             if self.partition(id).is_some_and(PartitionState::is_reassigned) {
                 self.balance.moves.insert(id, new.clone());
             } else if new.reason != Reason::Cancelled {
-                // A replica that cannot lead now is elected by the controller's periodic review.
+                // A replica that cannot lead now is elected by the controller's periodic preferred leader scan.
                 let _ = self.elect_leader(ElectionKind::Preferred, id, delta);
             }
         }

@@ -29,7 +29,7 @@ pub(super) struct Copies {
     takes_majority: bool,
 }
 
-/// Returns how many replicas are to commit a record, given the topic's terms. `None` means the whole ISR.
+/// Returns how many replicas are to commit a record, given the topic's required copies. `None` means the whole ISR.
 ///
 /// A reassignment that may end or be cancelled at any moment drops members of the ISR, so the others need every record.
 pub(super) fn wanted(of_topic: Option<Copies>, state: &PartitionState) -> Option<usize> {
@@ -56,7 +56,7 @@ pub(super) fn copies_left(assured: usize, old: &PartitionState, stays: impl Fn(&
 }
 
 impl Image {
-    /// Returns the terms of a partition whose ISR and ELR may lack committed records, and `None` for any other.
+    /// Returns the quorum of a partition whose ISR and ELR may lack committed records, and `None` for any other.
     #[doc(hidden)]
     pub fn quorum(&self, id: PartitionId) -> Option<Quorum> {
         let topic = self.topic_by_id(id.topic)?;

@@ -1,4 +1,4 @@
-//! Applies changes of what is in the bucket, and keeps each shelf in step with its topic's settings.
+//! Applies changes of what is in the bucket, and keeps each [`Shelf`] in step with its topic's settings.
 //!
 //! This module runs on the control core, and is pure and deterministic.
 
@@ -146,7 +146,7 @@ impl Image {
             .map_or(LeaderEpoch(0), |shelf| shelf.epoch)
     }
 
-    /// Gives a topic a shelf, or takes it away, after the topic was created, configured or deleted.
+    /// Adds or removes a topic's [`Shelf`] after the topic was created, configured or deleted.
     pub(super) fn align_shelf(&mut self, id: TopicId) {
         match self
             .topic_by_id(id)

@@ -89,7 +89,7 @@ struct Work<'a> {
     order: Order,
     partitions: &'a [Placed],
     /// Each partition's replicas, as node indexes. The nodes are numbered in this order:
-    /// - the nodes that can take new replicas (the field `board`)
+    /// - the nodes that can take new replicas (the field `table`)
     /// - the nodes that hold replicas but cannot take more (the field `outside`)
     sets: Vec<Vec<usize>>,
     outside: Vec<NodeId>,

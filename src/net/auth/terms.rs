@@ -1,7 +1,7 @@
-//! The terms that two nodes agree on for the traffic after their handshake: encryption, TLS credential and QUIC port.
+//! What two nodes agree on for the traffic after their handshake: encryption, TLS credential and QUIC port.
 //!
-//! This module does no I/O. Both ends compute the terms from the two hello messages. The handshake authenticates those
-//! messages, so an attacker without the cluster secret cannot downgrade the terms.
+//! This module does no I/O. Both ends compute the parameters from the two hello messages. The handshake authenticates
+//! those messages, so an attacker without the cluster secret cannot downgrade the parameters.
 
 use hmac::Mac as _;
 
