@@ -58,7 +58,7 @@ pub enum Timer {
     Held,
     /// The earliest deadline of the queued appends has passed.
     Queue,
-    /// Queued bulk may run, because a new turn of the loop has begun or the shard is no longer hurried.
+    /// Queued bulk may run, because a new turn of the loop has begun or the shard is no longer urgent.
     Room,
     /// The earliest deadline of the pending record deletions has passed.
     Deletions,

@@ -1,6 +1,6 @@
 //! Keeps bulk out of the journal while small durable appends are about.
 //!
-//! The journal is flushed in order, so an append waits for all bulk before it. While the shard is *hurried*, only a
+//! The journal is flushed in order, so an append waits for all bulk before it. While the shard is *urgent*, only a
 //! window of bulk, or one batch, may be unflushed. The small appends that came meanwhile are flushed before the next one.
 
 use std::collections::VecDeque;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::log::journal::Marker;
 use crate::time::Instant;
 
-/// How long a shard stays hurried after a small durable append.
+/// How long a shard stays urgent after a small durable append.
 const HURRY: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]

@@ -17,7 +17,7 @@ use crate::log::Slot;
 use crate::mail::{Acks, Answer, Durability, Op, PartitionError, ReplyTo};
 use crate::time::Instant;
 
-/// Small durable appends hurry the shard up to this multiple of a modest rate. A faster flow is bulk in small pieces.
+/// Small durable appends make the shard urgent up to this multiple of a modest rate. A faster flow is bulk in small pieces.
 const HURRIES_FACTOR: u64 = 16;
 
 #[derive(Debug)]
@@ -125,7 +125,7 @@ impl Replicas {
         self.shares.is_modest(self.now, recent)
     }
 
-    /// Counts a batch that a follower has appended. Small durable ones hurry the shard as a client's do.
+    /// Counts a batch that a follower has appended. Small durable ones make the shard urgent as a client's do.
     pub fn on_replicated(&mut self, slot: Slot, len: usize) {
         let flow = Flow::Replicated(self.partitions[slot].id);
         self.charge(flow, slot, len, Acks::All);
