@@ -267,7 +267,9 @@ impl Coordinator {
         self.slot_count = image.offsets_topic().map_or(0, |topic| topic.partitions.len());
         for (index, (partition, epoch)) in led {
             self.slots.entry(index).or_insert_with(|| {
-                tracing::debug!("coordinating the groups of slot {index} in leader epoch {epoch}");
+                tracing::debug!(
+                    "coordinating the groups of __consumer_offsets-{index} in leader epoch {epoch}"
+                );
                 self.active.insert(index);
                 Slot::new(partition, epoch)
             });
