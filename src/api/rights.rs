@@ -6,6 +6,8 @@ use std::sync::Arc;
 use super::site::Site;
 use crate::handle::{Error, Result};
 use crate::kafka::security::{Operation, Resource, SecurityConfig};
+use crate::metadata::group_config::authorize_letters;
+use crate::metadata::request::ConfigChange;
 use crate::metadata::security::authorizer::Subject;
 
 #[derive(Clone, Debug)]
@@ -25,12 +27,18 @@ impl Rights {
     }
 
     pub fn allow(&self, site: &Site, operation: Operation, resource: Resource<'_>) -> bool {
-        self.0
-            .as_ref()
-            .is_none_or(|subject| site.images.borrow().security.acls.allows(subject, operation, resource))
+        self.0.as_ref().is_none_or(|subject| site.images.borrow().allows(subject, operation, resource))
     }
 
     pub fn check(&self, site: &Site, operation: Operation, resource: Resource<'_>) -> Result<()> {
         self.allow(site, operation, resource).then_some(()).ok_or_else(|| Error::denied(resource.parts().1))
+    }
+
+    /// Checks a change of a group's settings, as the Kafka front does.
+    pub fn check_settings(&self, site: &Site, group: &str, changes: &mut Vec<ConfigChange>) -> Result<()> {
+        self.check(site, Operation::AlterConfigs, Resource::Group(group))?;
+        let authorize = |operation, topic: &str| self.check(site, operation, Resource::Topic(topic));
+        authorize_letters(&site.image(), self.0.as_deref(), group, changes, authorize)?
+            .map_err(Error::refused)
     }
 }

@@ -149,11 +149,6 @@ impl Context<'_> {
         assert!(bytes <= self.resources.bytes, "a guest returns only memory that it was charged for");
         self.resources.bytes -= bytes;
     }
-
-    /// Whether the budget is used up. Guests then keep only what they need to go on.
-    pub fn is_tight(&self) -> bool {
-        self.resources.bytes > self.resources.bytes_max
-    }
 }
 
 /// Reads the reply to [`Request::NewProducerId`].

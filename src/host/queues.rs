@@ -75,7 +75,7 @@ struct HostedDesk {
 }
 
 fn paging(image: &Image, limits: &Limits) -> Paging {
-    if !limits.has_pages || image.nodes.values().any(|node| node.feature_level < FeatureLevel::SCHEDULES) {
+    if !limits.has_pages || image.supported_level() < FeatureLevel::SCHEDULES {
         Paging::Unsupported
     } else if image.feature_level < FeatureLevel::SCHEDULES {
         Paging::Supported

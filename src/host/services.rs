@@ -99,7 +99,7 @@ fn hosts(cx: &Context<'_>, topic: &Topic, first: u32) -> BTreeMap<NodeId, u32> {
 fn level(view: &Image) -> PushLevel {
     if view.feature_level >= FeatureLevel::PUSHES {
         PushLevel::Reached
-    } else if view.nodes.values().all(|node| node.feature_level >= FeatureLevel::PUSHES) {
+    } else if view.supported_level() >= FeatureLevel::PUSHES {
         PushLevel::Supported
     } else {
         PushLevel::Unsupported

@@ -402,7 +402,21 @@ pub(super) fn alter(
             Err(invalid("the resource is in the request more than once"))
         };
         let change = change.map(|alter| if replaces { delete_others(cx.view, alter) } else { alter });
-        let change = change.and_then(|alter| crate::shares::authorize_letters(kafka, cx.view, header, alter));
+        let change = change.and_then(|mut alter| {
+            if let ConfigResource::Group(group) = &alter.resource {
+                let authorize = |operation, topic: &str| {
+                    kafka.authorize(cx.view, header, operation, Resource::Topic(topic))
+                };
+                group_config::authorize_letters(
+                    cx.view,
+                    kafka.subject(header),
+                    group,
+                    &mut alter.changes,
+                    authorize,
+                )??;
+            }
+            Ok(alter)
+        });
         asking.put(kafka, header, result, change, &mut resources);
     }
     if resources.is_empty() {

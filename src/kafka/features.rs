@@ -27,13 +27,8 @@ const FIXED: [(&str, i16, FeatureLevel); 5] = [
     ("transaction.version", 2, FeatureLevel::TRANSACTIONS),
 ];
 
-/// Returns the highest feature level that every node supports.
-pub(super) fn supported_by_all(image: &Image) -> FeatureLevel {
-    image.nodes.values().map(|node| node.feature_level).min().unwrap_or(FeatureLevel::HIGHEST)
-}
-
 fn finalized(image: &Image) -> impl Iterator<Item = (&'static str, i16)> {
-    let supported = supported_by_all(image);
+    let supported = image.supported_level();
     let fixed = FIXED.into_iter().filter(move |&(.., needs)| needs <= supported);
     fixed.map(|(name, level, _)| (name, level)).chain([(OWN, image.feature_level.0.cast_signed())])
 }
@@ -64,7 +59,7 @@ pub(super) fn describe(image: &Image) -> ApiVersionsResponse {
 
 /// Checks all updates. Returns the request for the control core, or `None` if nothing changes.
 pub(super) fn update(image: &Image, request: &UpdateFeaturesRequest) -> Result<Option<Request>, Refusal> {
-    let highest = supported_by_all(image).0.cast_signed();
+    let highest = image.supported_level().0.cast_signed();
     let levels: Vec<_> = finalized(image).collect();
     let mut raised = None;
     for update in &request.feature_updates {

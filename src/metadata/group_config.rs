@@ -5,8 +5,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::command::{ConfigChange, ConfigOp};
-use crate::image::Image;
+use crate::image::{FeatureLevel, Image};
 use crate::request::{Refusal, Why};
+use crate::security::acl::Operation;
 use crate::security::authorizer::Subject;
 use crate::topic_config::{ConfigKind, shorten};
 
@@ -152,6 +153,46 @@ impl Setting {
 fn setting(name: &str) -> Result<&'static Setting, String> {
     let unknown = || format!("a group has no setting '{}'", shorten(name));
     SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(unknown)
+}
+
+/// Has `authorize` check that `subject` could itself write the dead letters that `changes` ask for, and adds the subject
+/// to them. Leaders check its rights again, because ACLs change and the group may get more topics.
+///
+/// # Errors
+/// The outer one is that of `authorize` for a topic. The inner one refuses `changes` that name a subject themselves.
+#[doc(hidden)]
+pub fn authorize_letters<E>(
+    image: &Image,
+    subject: Option<&Subject>,
+    group: &str,
+    changes: &mut Vec<ConfigChange>,
+    authorize: impl Fn(Operation, &str) -> Result<(), E>,
+) -> Result<Result<(), Refusal>, E> {
+    let op_of = |key: &str| changes.iter().rfind(|change| change.key == key).map(|change| &change.op);
+    if op_of(LETTERS_OWNER).is_some() {
+        return Ok(Err(Refusal::new(
+            Why::InvalidConfig,
+            format!("a group has no setting '{LETTERS_OWNER}'"),
+        )));
+    }
+    let target = match (op_of(DEAD_LETTERS), op_of(COPIES_RECORD)) {
+        (Some(ConfigOp::Set(name)), _) => Some(name),
+        (None, Some(ConfigOp::Set(flag))) if flag == "true" => image.config_of_group(group).get(DEAD_LETTERS),
+        _ => None,
+    };
+    let Some((target, subject)) = target.filter(|name| !name.is_empty()).zip(subject) else {
+        return Ok(Ok(()));
+    };
+
+    authorize(Operation::Write, target)?;
+    let consumed = image.share_groups.get(group).into_iter().flat_map(|topics| topics.keys());
+    for topic in consumed.filter_map(|id| image.topic_by_id(*id)) {
+        authorize(Operation::Read, &topic.name)?;
+    }
+    if image.supported_level() >= FeatureLevel::SCHEDULES {
+        changes.push(ConfigChange { key: LETTERS_OWNER.into(), op: ConfigOp::Set(subject.to_setting()) });
+    }
+    Ok(Ok(()))
 }
 
 /// Returns the settings after `changes`.

@@ -363,6 +363,12 @@ impl Image {
         self.topics.get(&id)
     }
 
+    /// Returns the highest feature level that every node supports.
+    #[doc(hidden)]
+    pub fn supported_level(&self) -> FeatureLevel {
+        self.nodes.values().map(|node| node.feature_level).min().unwrap_or(FeatureLevel::HIGHEST)
+    }
+
     /// Whether the node's replicas may be in an ISR: the node is registered, and neither fenced nor stopping.
     pub fn is_active(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|info| info.is_active())

@@ -173,16 +173,27 @@ impl<S: Service> Step<'_, S> {
     /// is dropped.
     ///
     /// # Panics
-    /// If there is no such partition, or the command has over 512 KiB.
+    /// If there is no such partition, or the command has over 512 KiB. Where a client decides either, use [`Self::try_send`].
     pub fn send(&mut self, key: impl Key, command: &S::Command) {
+        assert!(
+            self.try_send(key, command),
+            "a command is too large to send, or there is no partition for it"
+        );
+    }
+
+    /// Like [`Self::send`], but returns `false` and sends nothing where that panics.
+    #[must_use]
+    pub fn try_send(&mut self, key: impl Key, command: &S::Command) -> bool {
         let Turn { partitions, entry, encoded, digest, .. } = self.turn;
         let to = key.partition(*partitions);
-        assert!(to < *partitions, "there is no partition {to} to send a command to");
         command.encode(encoded);
-        assert!(encoded.len() <= BYTES_MAX, "a command of {} bytes is too large to send", encoded.len());
+        if to >= *partitions || encoded.len() > BYTES_MAX {
+            return false;
+        }
         digest.write(&to.to_le_bytes());
         digest.write(encoded);
         self.books.partitions.entry(to).or_default().push(*entry, &[encoded]);
+        true
     }
 
     /// Writes a record to an ordinary topic, once. Its partition follows from `key`. Records with an empty key have

@@ -116,12 +116,14 @@ impl Session {
         self.authorize_member(group, topic).map(|()| GroupBuilder::new(&self.shared.site, group, topic))
     }
 
-    /// Like [`Engine::queue`](crate::Engine::queue). The builder's settings count as the program's, and need no right.
+    /// Like [`Engine::queue`](crate::Engine::queue). Settings need `alter_configs` on the group, and
+    /// dead letters `write` on their topic.
     ///
     /// # Errors
     /// When the user may not read the group or the topic now.
     pub fn queue(&self, group: &str, topic: &str) -> Result<QueueBuilder> {
-        self.authorize_member(group, topic).map(|()| QueueBuilder::new(&self.shared.site, group, topic))
+        self.authorize_member(group, topic)?;
+        Ok(QueueBuilder::new(&self.shared.site, group, topic).within(self.rights()))
     }
 
     /// Like [`Engine::transaction`](crate::Engine::transaction). It needs `write` on the id and on each record's topic.

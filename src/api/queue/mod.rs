@@ -17,6 +17,7 @@ use highwater_shards::ids::Offset;
 use tokio::sync::{Mutex, oneshot};
 
 use self::calls::Calls;
+use super::rights::Rights;
 use super::site::Site;
 use super::{Records, service};
 use crate::handle::{Error, ErrorKind, Pending, Result};
@@ -39,6 +40,7 @@ pub struct QueueBuilder {
     group: String,
     topic: String,
     settings: Vec<ConfigChange>,
+    rights: Rights,
 }
 
 async fn change(site: &Site, group: &str, edit: Edit) -> Result<()> {
@@ -57,7 +59,12 @@ impl QueueBuilder {
             group: group.to_owned(),
             topic: topic.to_owned(),
             settings: Vec::new(),
+            rights: Rights::ALL,
         }
+    }
+
+    pub(super) fn within(self, rights: Rights) -> Self {
+        Self { rights, ..self }
     }
 
     /// Sets one of the group's settings, such as `share.record.lock.duration.ms`, for all of its workers.
@@ -69,11 +76,12 @@ impl QueueBuilder {
     /// Makes the group a consumer of the topic, if it is none yet. Fails if there is no such topic, if a setting is
     /// invalid, or if a consumer group has the name.
     pub fn open(self) -> Pending<Queue> {
-        let Self { site, group, topic, settings } = self;
+        let Self { site, group, topic, mut settings, rights } = self;
         Pending::begun(async move {
             let topic = site.image().topic(&topic).cloned().ok_or_else(|| Error::no_topic(&topic))?;
             service::check_ordinary(&topic)?;
             if !settings.is_empty() {
+                rights.check_settings(&site, &group, &mut settings)?;
                 change(&site, &group, Edit::Configure(settings)).await?;
             }
             change(&site, &group, Edit::Open(Some(topic.id))).await?;

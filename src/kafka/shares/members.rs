@@ -12,6 +12,7 @@ use highwater_metadata::queues::{NAME_BYTES_MAX, TOPICS_MAX};
 use highwater_metadata::request::{Reply, Request, Why};
 use highwater_shards::front::Cx;
 
+use crate::consumers;
 use crate::errors::ErrorCode;
 use crate::messages::consumer_describe::Assignment;
 use crate::messages::shares::{
@@ -21,7 +22,6 @@ use crate::request::{Header, Kafka, Step};
 use crate::security::groups::{authorize, permitted, redact, then_denied};
 use crate::security::{Operation, Resource};
 use crate::wire::{DecodeError, Reader};
-use crate::{consumers, features};
 
 /// When a member reports again whose topics could not be opened.
 const RETRY: Duration = Duration::from_millis(500);
@@ -40,7 +40,7 @@ fn refuse(kafka: &mut Kafka, header: &Header, code: ErrorCode, words: impl ToStr
 
 fn check(image: &Image, request: &ShareGroupHeartbeatRequest) -> Result<(), (ErrorCode, &'static str)> {
     let (epoch, topics) = (request.member_epoch, request.subscribed_topic_names.as_ref().map_or(0, Vec::len));
-    let words = if features::supported_by_all(image) < FeatureLevel::QUEUES {
+    let words = if image.supported_level() < FeatureLevel::QUEUES {
         return Err((ErrorCode::UnsupportedVersion, "share groups begin when all nodes are upgraded"));
     } else if request.member_id.is_empty() || request.rack_id.as_ref().is_some_and(String::is_empty) {
         "the member id or the rack is empty"

@@ -4,7 +4,6 @@
 //! This module is pure and runs on the shard core that has the client's connection.
 
 mod fetch;
-mod letters;
 mod members;
 mod offsets;
 mod sessions;
@@ -20,7 +19,6 @@ use highwater_shards::ids::{ConnId, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::mail::{Answer, Op};
 
 pub(super) use self::fetch::ShareFetch;
-pub(super) use self::letters::authorize_letters;
 pub(super) use self::sessions::ShareSessions;
 use super::api::ApiKey;
 use super::errors::ErrorCode;

@@ -58,6 +58,13 @@ COMPACTED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 0.01}
 Record = collections.namedtuple("Record", "offset key value headers")
 
 
+def has_key(defaults, key):
+    """Whether the output of `config show-default` has the key's last part within its section."""
+    first, *rest = key.split(".")
+    section = re.search(rf"^{first}:.*?(?=^\w|\Z)", defaults, re.MULTILINE | re.DOTALL)
+    return section is not None and (not rest or rest[-1] + ":" in section[0])
+
+
 class Unready(Exception):
     """The cluster cannot answer now. `Fleet.until` asks again."""
 
@@ -82,7 +89,7 @@ class Fleet:
         peers = [f"{host}:{port}" for host, port in zip(hosts, free_ports(count))] if count > 1 else []
         # An older binary, on which the tests are seen to fail, is not given keys that it would refuse.
         known = subprocess.run([binary, "config", "show-default"], capture_output=True, text=True, check=True).stdout
-        settings = {key: value for key, value in (PATIENT | settings).items() if key.split(".")[-1] + ":" in known}
+        settings = {key: value for key, value in (PATIENT | settings).items() if has_key(known, key)}
         for n, host in enumerate(hosts, 1):
             own = settings | {"cores.shard_count": 2 + n % 2}
             if self.backends:

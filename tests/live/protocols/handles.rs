@@ -56,6 +56,12 @@ async fn try_all(session: Session) -> Result<()> {
     session.privileged().ensure_topic(Topic::new("secret")).await?;
     session.privileged().subscribe("secret").await?;
     let errors = [
+        session
+            .queue("open", "t")?
+            .setting("errors.deadletterqueue.topic.name", "dlq.secret")
+            .open()
+            .await
+            .err(),
         session.subscribe("secret").await.err(),
         session.consumer("t")?.topic("secret").open().err(),
         session.group("secret", "t").err(),
@@ -79,12 +85,14 @@ fn handles_keep_to_the_acls_of_their_user() {
         Script(try_all),
     );
     let address = served.home.client.to_string();
-    for resource in ["--topic secret", "--group secret", "--transactional-id secret", "--cluster"] {
+    for resource in
+        ["--topic secret", "--topic dlq.secret", "--group secret", "--transactional-id secret", "--cluster"]
+    {
         let words = format!("acl create --principal ann --operation all {resource} -b {address}");
         let (is_ok, said) = highwater(&Vec::from_iter(words.split(' ')));
         assert!(is_ok, "{said}");
     }
-    assert_eq!(receive(&served.connect()).unwrap(), format!("{:?}", [Some(ErrorKind::Denied); 10]));
+    assert_eq!(receive(&served.connect()).unwrap(), format!("{:?}", [Some(ErrorKind::Denied); 11]));
     let remote = Remote::connect(&address).unwrap();
     let errors = [
         remote.delete_topic("secret").wait().unwrap_err(),

@@ -14,6 +14,8 @@ enum Job {
     /// Emits a record with each of these keys and sizes.
     Emit(String, Vec<(String, u32)>),
     PanicInSince,
+    /// Tries to send a command of this size to this partition, and answers with 1 if it could.
+    Forward(u32, u32),
 }
 
 static IS_LOAD_HELD: AtomicBool = AtomicBool::new(false);
@@ -34,6 +36,10 @@ impl Service for Jobs {
     fn apply(&mut self, step: &mut Step<'_, Self>, job: &ArchivedJob) -> (u64, String) {
         if let ArchivedJob::Emit(topic, records) = job {
             records.iter().for_each(|of| step.emit(topic, &*of.0, vec![0; of.1.to_native() as usize]));
+        }
+        if let ArchivedJob::Forward(bytes, to) = job {
+            let command = Job::Emit("x".repeat(bytes.to_native() as usize), Vec::new());
+            return (step.try_send(partition(to.to_native()), &command).into(), String::new());
         }
         let ArchivedJob::Count(bytes) = job else { return Default::default() };
         self.0 += 1;
@@ -119,6 +125,14 @@ fn a_panic_in_since_refuses_one_command() {
     let (_engine, jobs) = start_jobs(&home);
     assert_eq!(jobs.call(0, &Job::PanicInSince).wait().unwrap_err().outcome(), Outcome::NotWritten);
     assert_eq!(jobs.call(0, &Job::Count(0)).wait().unwrap().0, 1);
+}
+
+#[test]
+fn a_command_that_cannot_be_sent_need_not_stop_its_partition() {
+    let home = Home::new("service-try-send");
+    let (_engine, jobs) = start_jobs(&home);
+    let forward = |(bytes, to)| jobs.call(partition(0), &Job::Forward(bytes, to)).wait().unwrap().0;
+    assert_eq!([(1 << 20, 1), (10, 2), (10, 1)].map(forward), [0, 0, 1]);
 }
 
 #[test]
