@@ -42,8 +42,8 @@ pub(super) fn ensure(site: &Arc<Site>, topic: Topic) -> Pending<()> {
 /// Creates a topic that the program has declared, and keeps trying while the cluster lacks nodes.
 pub(super) async fn create_declared(site: Arc<Site>, Topic(mut topic): Topic) {
     if topic.config.iter().all(|(name, _)| name != "min.insync.replicas") {
-        let majority = topic.replication_factor.unwrap_or(1).div_ceil(2);
-        topic.config.push(("min.insync.replicas".into(), Some(majority.to_string())));
+        let half = topic.replication_factor.unwrap_or(1).div_ceil(2);
+        topic.config.push(("min.insync.replicas".into(), Some(half.to_string())));
     }
     for attempt in 1.. {
         if site.has_stopped() || site.partitions(&topic.name) > 0 {

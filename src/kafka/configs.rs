@@ -409,7 +409,7 @@ pub(super) fn alter(
                 };
                 group_config::authorize_letters(
                     cx.view,
-                    kafka.subject(header),
+                    kafka.subject(header).map(AsRef::as_ref),
                     group,
                     &mut alter.changes,
                     authorize,

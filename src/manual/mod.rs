@@ -19,6 +19,10 @@ struct Services;
 #[doc = include_str!("../../docs/queues.md")]
 struct Queues;
 
+#[cfg(all(doctest, feature = "cli"))]
+#[doc = include_str!("../../docs/protocols.md")]
+struct ProtocolsPage;
+
 #[cfg(test)]
 #[test]
 fn the_manual_lists_every_setting_of_groups() {

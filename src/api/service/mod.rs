@@ -97,9 +97,11 @@ pub(super) fn check_ordinary(topic: &crate::metadata::image::Topic) -> Result<()
     Purpose::of(topic).map_or(Ok(()), |_| Err(Error::new(ErrorKind::Invalid, words())))
 }
 
-/// Returns the topic with replicas, if it names none: three in a cluster that has as many seeds.
+/// Returns the topic with replicas, if it names none: three in a cluster that has as many founders.
 pub(super) fn replicated(Topic(mut log): Topic, cluster: &Cluster) -> Topic {
-    let founders = if cluster.mode == Mode::Cluster { cluster.seeds.len().min(3) } else { 1 };
+    // A node may leave itself out of its seeds.
+    let others = cluster.seeds.iter().filter(|seed| **seed != cluster.cluster_advertised()).count();
+    let founders = if cluster.mode == Mode::Cluster { (1 + others).min(3) } else { 1 };
     let usual = u16::try_from(cluster.topic_defaults.replication_factor).unwrap_or(u16::MAX);
     log.replication_factor.get_or_insert(usual.max(founders as u16));
     Topic(log)
@@ -129,12 +131,9 @@ pub(super) async fn create(
 
 async fn try_to_create(site: &Arc<Site>, log: &NewTopic) -> Result<()> {
     let with = |mut topic: NewTopic, purpose: Purpose| {
-        let majority = topic.replication_factor.map_or(1, |replicas| replicas / 2 + replicas % 2).to_string();
-        let usual = [
-            ("highwater.commit", "quorum"),
-            ("min.insync.replicas", &majority),
-            ("segment.bytes", "67108864"),
-        ];
+        let half = topic.replication_factor.unwrap_or(1).div_ceil(2).to_string();
+        let usual =
+            [("highwater.commit", "quorum"), ("min.insync.replicas", &half), ("segment.bytes", "67108864")];
         for (name, value) in usual.into_iter().chain([(SERVICE, purpose.word())]) {
             if topic.config.iter().all(|(own, _)| own != name) {
                 topic.config.push((name.into(), Some(value.into())));
@@ -211,4 +210,21 @@ async fn ensure(
         .ok_or_else(|| Error::new(ErrorKind::NotAvailable, "this node does not know them yet"))?;
     let taken = || Error::new(ErrorKind::Exists, format!("`{name}`: {NO_SERVICE}"));
     Some(topic).filter(|topic| Purpose::of(topic) == Some(purpose)).ok_or_else(taken)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn three_founders_give_three_replicas_whether_or_not_a_node_names_itself() {
+        let replicas = |hosts: &[u8]| {
+            let at = |host: u8| std::net::SocketAddr::from(([127, 0, 0, host], 9093));
+            let mut cluster = crate::Config::default().cluster;
+            (cluster.mode, cluster.cluster_addr) = (Mode::Cluster, at(1));
+            cluster.seeds = hosts.iter().map(|host| at(*host).into()).collect();
+            replicated(Topic::new("sums"), &cluster).0.replication_factor.unwrap()
+        };
+        assert_eq!([&[1][..], &[1, 2], &[1, 2, 3], &[2, 3], &[2, 3, 4]].map(replicas), [1, 2, 3, 3, 3]);
+    }
 }
