@@ -122,7 +122,9 @@ impl Queues {
         let hosted = self.desks.entry(partition).or_insert_with(|| {
             let topic = view.topic_by_id(partition.topic).expect("it is wanted");
             let ledger = view.ledger_of(partition.topic).expect("it is wanted").partition_id(partition.index);
-            let desk = Desk::new(cx.node, Arc::clone(&topic.name), partition).with_limits(self.limits);
+            let desk = Desk::new(cx.node, Arc::clone(&topic.name), partition.index.0)
+                .with_topic_id(partition.topic)
+                .with_limits(self.limits);
             Box::new(HostedDesk { partition, ledger, desk })
         });
         hosted.step(cx, &mut self.memory, |desk, context| desk.set_groups(context, view.revision, groups));
@@ -245,7 +247,8 @@ impl HostedDesk {
         memory.refund(cx, self.desk.usage());
         let has_turn = is_next || memory.starved.is_empty();
         let budget = QueueBudget { bytes_max: cx.resources.bytes_max, others: memory.usage, has_turn };
-        let context = highwater_queues::Context { now, wall_ms, may_lead: cx.may_lead, budget };
+        self.desk.set_budget(budget);
+        let context = highwater_queues::Context { now, wall_ms, may_lead: cx.may_lead, is_tight: false };
         input(&mut self.desk, context);
         if let Some(due) = self.desk.drive(context) {
             cx.set_timer_at_latest(TIMER, due);

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use highwater_shards::ids::{NodeId, Offset, PartitionId, Revision};
+use highwater_shards::ids::{NodeId, Offset, PartitionId, PartitionIndex, Revision, TopicId};
 use highwater_shards::mail::{Answer, Locate, Op};
 use highwater_shards::time::{Instant, TimerTable};
 
@@ -42,6 +42,7 @@ struct Waiter<C> {
 pub struct Desk<C> {
     /// The topic and the partition.
     at: (Arc<str>, PartitionId),
+    budget: QueueBudget,
     limits: &'static Limits,
     journal: Journal,
     revision: Revision,
@@ -77,9 +78,10 @@ pub struct Desk<C> {
 
 impl<C> Desk<C> {
     /// Returns a queue set that begins by claiming the ledger.
-    pub fn new(node: NodeId, topic: Arc<str>, partition: PartitionId) -> Self {
+    pub fn new(node: NodeId, topic: Arc<str>, index: u32) -> Self {
         Self {
-            at: (topic, partition),
+            at: (topic, PartitionId { index: PartitionIndex(index), ..PartitionId::default() }),
+            budget: QueueBudget::alone(usize::MAX),
             limits: &Limits::USUAL,
             journal: Journal::new(node),
             revision: Revision::default(),
@@ -112,6 +114,23 @@ impl<C> Desk<C> {
         Self { limits, ..self }
     }
 
+    /// Sets the id by which dead letters name the topic.
+    #[must_use]
+    pub fn with_topic_id(mut self, id: TopicId) -> Self {
+        self.at.1.topic = id;
+        self
+    }
+
+    /// Sets the core's memory for the inputs that follow.
+    pub fn set_budget(&mut self, budget: QueueBudget) {
+        self.budget = budget;
+    }
+
+    /// Returns the sum of [`Self::usage`].
+    pub fn bytes(&self) -> usize {
+        self.usage.bytes()
+    }
+
     /// Returns the memory of its queues.
     pub fn usage(&self) -> QueueUsage {
         self.usage
@@ -123,7 +142,8 @@ impl<C> Desk<C> {
     }
 
     /// Returns the conditions of a queue. No queue has the number 0.
-    fn conditions(&self, Context { now, wall_ms, may_lead, budget }: Context, number: u32) -> Conditions {
+    fn conditions(&self, Context { now, wall_ms, may_lead, is_tight }: Context, number: u32) -> Conditions {
+        let budget = if is_tight { QueueBudget::alone(0) } else { self.budget };
         let grant =
             self.queues.get(&number).map(|queue| budget.grant(self.limits, self.usage, queue.counted));
         Conditions { now, wall_ms, may_lead, grant: grant.unwrap_or_default(), limits: self.limits }
@@ -363,9 +383,9 @@ impl<C> Desk<C> {
         let served = may_read.then(|| self.starved.pop_front()).flatten();
         self.stirred.extend(served);
         while let Some(number) = self.stirred.pop_first() {
-            let has_turn =
-                cx.budget.has_turn && served.map_or(self.starved.is_empty(), |served| served == number);
-            let cx = self.conditions(Context { budget: QueueBudget { has_turn, ..cx.budget }, ..cx }, number);
+            let has_turn = served.map_or(self.starved.is_empty(), |served| served == number);
+            let mut cx = self.conditions(cx, number);
+            cx.grant.may_read &= has_turn;
             let Some(queue) = self.queues.get_mut(&number) else { continue };
             if let Some(due) = queue.drive(cx, (&self.at.0, self.at.1), &mut self.outputs) {
                 self.timers.set_at_latest(number, due);

@@ -64,8 +64,8 @@ pub struct Context {
     pub wall_ms: i64,
     /// Whether the node's lease holds.
     pub may_lead: bool,
-    /// The core's memory for queues.
-    pub budget: QueueBudget,
+    /// Whether the queues are to keep only what they need to go on, whatever [`Desk::set_budget`] allows.
+    pub is_tight: bool,
 }
 
 /// A [`Context`] as one queue sees it.

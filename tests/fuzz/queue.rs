@@ -49,15 +49,15 @@ impl Queue {
             paging: Paging::Enabled,
             is_compacted: false,
         };
-        let cx =
-            Context { now: Instant::ZERO, wall_ms: 0, may_lead: true, budget: QueueBudget::alone(4 << 10) };
+        let cx = Context { now: Instant::ZERO, wall_ms: 0, may_lead: true, is_tight: false };
         let mut queue = Self {
-            desk: Desk::new(NodeId(1), "t".into(), PartitionId::default()).with_limits(&Limits::SMALL),
+            desk: Desk::new(NodeId(1), "t".into(), 0).with_limits(&Limits::SMALL),
             cx,
             records,
             ledger,
             replies: Vec::new(),
         };
+        queue.desk.set_budget(QueueBudget::alone(4 << 10));
         queue.desk.set_groups(cx, Revision(1), [("g".to_owned(), terms)].into());
         let mut made = 0;
         for call in calls.into_iter().filter_map(Call::decode) {

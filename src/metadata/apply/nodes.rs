@@ -253,7 +253,7 @@ impl Image {
         };
         if alone > 0 {
             let words = format!(
-                "node {node} holds the only replica of {alone} partitions: reassign them, or delete their topics"
+                "node {node} holds the only replica of {alone} partitions: reassign them while it runs, or delete their topics"
             );
             return Err(Refusal::new(Why::NodeInUse, words));
         }

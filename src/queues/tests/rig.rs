@@ -123,7 +123,7 @@ impl Rig {
             ledger,
             letters,
             terms,
-            desk: Desk::new(NodeId(0), "t".into(), PartitionId::default()),
+            desk: Desk::new(NodeId(0), "t".into(), 0),
             limits: &Limits::SMALL,
             warnings: Vec::new(),
             reply: None,
@@ -134,8 +134,8 @@ impl Rig {
 
     /// Replaces the queue set with that of another node, which leads in this epoch.
     pub fn elect(&mut self, leader_epoch: u32) {
-        self.desk =
-            Desk::new(NodeId(leader_epoch), "t".into(), PartitionId::default()).with_limits(self.limits);
+        self.desk = Desk::new(NodeId(leader_epoch), "t".into(), 0).with_limits(self.limits);
+        self.desk.set_budget(QueueBudget::alone(BUDGET_BYTES));
         let groups = [("g".to_owned(), Terms { leader_epoch, ..self.terms.clone() })];
         self.desk.set_groups(self.context(), Revision(1), groups.into());
     }
@@ -145,12 +145,7 @@ impl Rig {
     }
 
     fn context(&self) -> Context {
-        Context {
-            now: self.now,
-            wall_ms: self.wall_ms(),
-            may_lead: true,
-            budget: QueueBudget::alone(BUDGET_BYTES),
-        }
+        Context { now: self.now, wall_ms: self.wall_ms(), may_lead: true, is_tight: false }
     }
 
     /// Appends one batch of records with these keys and times.

@@ -265,7 +265,7 @@ function nodes() {
     ], { none: 'This node is in no cluster yet.' }),
     all.length > 1 && commands(all.find(node => node.id === id)?.state === 'down' ? [
       byAdmin(`If the disk of node ${id} is lost, let it return with an empty one`, `cluster replace ${id}`),
-      byAdmin('If it is gone for good', `cluster remove ${id} --force`),
+      byAdmin('If it is gone for good', `cluster remove ${id}`),
     ] : [
       byAdmin(`Before maintenance, let others lead in place of node ${id}`, `cluster drain ${id}`),
       byAdmin('Afterwards, let it lead again', `cluster undrain ${id}`),

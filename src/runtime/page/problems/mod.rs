@@ -205,7 +205,7 @@ impl Facts<'_> {
                     "If its disk is lost, let it return with an empty one",
                     self.by_admin(&format!("cluster replace {id}")),
                 )
-                .remedy("If it is gone for good", self.by_admin(&format!("cluster remove {id} --force")))
+                .remedy("If it is gone for good", self.by_admin(&format!("cluster remove {id}")))
             }
             State::Starting => problem(
                 Warning,
