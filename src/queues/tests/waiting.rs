@@ -103,8 +103,10 @@ fn deferred_ranges_become_runs_once_all_nodes_can_read_those() {
     assert!(!has_pages(&rig));
     rig.terms.paging = Paging::Enabled;
     rig.elect(3);
+    rig.ask(1, Verb::Watch(10_000));
+    assert!(has_pages(&rig));
     let delivered = accept(&mut rig, 600);
-    assert!(has_pages(&rig) && are_each_once(&delivered, 600));
+    assert!(are_each_once(&delivered, 600));
     assert!(delivered.iter().all(|(offset, ms)| *ms >= times[*offset as usize]));
 }
 
