@@ -9,13 +9,15 @@ import sys
 from xml.etree import ElementTree
 
 from cluster import PASSWORD, USER, running
-from harness import HERE, KAFKA_VERSION, TOOLS, Result, call, fill_once, in_parallel, run_logged
+from harness import HERE, TOOLS, Result, call, fill_once, in_parallel, run_logged
 
 NAME = "kafka-python"
 VERSION = importlib.metadata.version(NAME)
 PYTEST = "pytest==9.2.0"
 SETTINGS = ("cluster.groups.session_timeout_min_ms=1000",)
 HOME = TOOLS / f"{NAME}-{VERSION}"
+# What this client infers from a node without ListOffsets v11. None of its tests needs more.
+KAFKA_VERSION = "4.1.0"
 
 
 def download(folder):
